@@ -35,6 +35,8 @@ IMPORTS = {
     "torch._models.transformers.own_function": "torch._plan torch._core torch._kernels "
     "torch._sharded",
     "torch._models.model_state": "torch._core torch._transport.group torch._transport.parts",
+    "torch._models.turns.in_call": "torch._core torch._sharded torch._transport.group "
+    "torch._transport.memory torch._transport.parts",
     "torch._models": "torch._internals.dynamo torch._plan torch._core torch._sharded "
     "torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
@@ -49,11 +51,12 @@ CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.
 FOREIGN = {
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
-    "_global_forward_pre_hooks "
+    "_global_forward_pre_hooks _join_config _post_forward "
     "_engine_run_backward _has_any_global_hook _gradient_checkpointing_func",
     "torch._models.adapter": "_cp_plan",
     "torch._models.compiled_layers": "_z3_leaf",
     "torch._models.wrap": "_gradient_checkpointing_func",
+    "torch._models.turns.in_call": "_getframe _replace _running_engine_backward",
     "torch._models.frameworks": "_is_accelerate_prepared",
     "integrations.collectives": "_getframe",
     "integrations.split": "_optimizers _prepare_inputs _get_num_items_in_batch _exit",
@@ -228,7 +231,7 @@ def faults(sources):
     for module, tree in trees.items():
         yield from (f"{module} {fault}" for fault in import_faults(module, tree))
         if within(module, "torch") and not within(module, *CALLS_C):
-            if re.search(r"\.(call|query|function)\(", sources[module]):
+            if re.search(r"\.(call|query|function)\((?!\))", sources[module]):
                 yield f"{module} calls the C library"
         for node in ast.walk(tree):
             if isinstance(node, ast.FunctionDef) and branches(node) > 20:

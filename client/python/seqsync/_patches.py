@@ -277,6 +277,29 @@ def data_assignment(check: Callable[[Any, Any], None]) -> None:
     tensor_class.data = property(data, assign)
 
 
+def weight_attribute(kind: type, name: str, notice: Callable[[Any, Any, bool], None]) -> None:
+    """Calls `notice(p, value, is_assigned)` at each use of a weight's `.data` or `.grad`.
+
+    PyTorch counts no write through the former, and has no hook for either.
+    """
+    tensor_class = sys.modules["torch"].Tensor
+    own = vars(kind).get(name)
+
+    def original() -> Any:
+        return own or getattr(tensor_class, name)  # other patches of `Tensor.data` come and go
+
+    def get(p: object) -> object:
+        value = original().__get__(p)
+        notice(p, value, False)
+        return value
+
+    def assign(p: object, value: object) -> None:
+        notice(p, value, True)
+        original().__set__(p, value)
+
+    setattr(kind, name, property(get, assign, lambda p: original().__delete__(p)))
+
+
 def autograd_backward(backward: Function) -> Patch:
     """Replaces `torch.autograd.backward`, since no hook announces a reentrant checkpoint's pass."""
     return patched(sys.modules["torch.autograd"], "backward", backward)

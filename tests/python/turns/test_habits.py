@@ -20,8 +20,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.oldest]
 
 
 class Script:
-    def __init__(self, new_model=Denoiser):
-        self.accelerator = new_accelerator(Setup())
+    def __init__(self, new_model=Denoiser, accumulation=1):
+        self.accelerator = new_accelerator(Setup(accumulation=accumulation))
         torch.manual_seed(0)
         self.raw_model = new_model()
         self.raw_optimizer = torch.optim.SGD(self.raw_model.parameters(), 0.1)
@@ -124,6 +124,8 @@ HABITS = {
     "rare": (
         *(with_two_loaders, with_own_rates, counting_iterations, peeking, loading_ahead),
         *(validating_in_training_mode, with_two_passes),
+    ),
+    "accumulating": (
         lambda s: s.run(after=lambda: s.raw_scheduler.step()),
         lambda s: s.run(before=lambda: s.optimizer.zero_grad()),
         lambda s: s.run(before=lambda: s.accelerator.gather(torch.ones(1))),
@@ -134,7 +136,7 @@ HABITS = {
 
 def _habits(names):
     def run(habit):
-        habit(script := Script())
+        habit(script := Script(accumulation=2 if names == "accumulating" else 1))
         script.raw_optimizer.step()
         return flat_state(script.raw_model), script.model
 
@@ -147,7 +149,10 @@ def _habits(names):
         assert seqsync.torch.explain(model).split_share > 0.9
 
 
-@pytest.mark.parametrize("names", ["plain", pytest.param("rare", marks=pytest.mark.thorough)])
+@pytest.mark.parametrize(
+    "names",
+    ["plain", *(pytest.param(x, marks=pytest.mark.thorough) for x in ("rare", "accumulating"))],
+)
 def test_each_habit_has_its_plain_weights(launch, names):
     launch(_habits, names)
 

@@ -10,6 +10,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.checkpoint import checkpoint
 
 import seqsync.torch
 from turns.in_call.support import WIDTH, Net, error, expecting
@@ -313,13 +314,40 @@ def static_graph(job):
     job.train(model, lambda x, _: error(model(x), x))
 
 
-def communication_hook(job):
-    def doubling(state, bucket):
-        bucket.buffer().mul_(2)
-        return default_hooks.allreduce_hook(state, bucket)
+def static_graph_set_later(job):
+    model = job.wrap(lambda: Net(reentrant=True))
+    model.register_comm_hook(None, _doubling)
+    model._set_static_graph()
+    job.train(model, lambda x, _: error(model(x), x))
 
+
+def _doubling(state, bucket):
+    bucket.buffer().mul_(2)
+    return default_hooks.allreduce_hook(state, bucket)
+
+
+@expecting(whole=True, warning="other ranks do not make the call at")
+def more_calls_on_one_rank(job):
+    model = job.wrap()
+
+    def loss_of(x, step):
+        calls = 3 if (step, job.rank) in ((1, 0), (3, 1)) else 1
+        return sum(error(model(x + i), x) for i in range(calls))
+
+    job.train(model, loss_of, steps=5)
+
+
+@expecting(whole=True, warning="it is checkpointed as a whole")
+def checkpoint_of_the_model(job):
+    model = job.wrap()
+    job.train(
+        model, lambda x, _: error(checkpoint(model, x.requires_grad_(), use_reentrant=True), 1)
+    )
+
+
+def communication_hook(job):
     model = job.wrap(gradient_as_bucket_view=True)
-    model.register_comm_hook(None, doubling)
+    model.register_comm_hook(None, _doubling)
     job.train(model, lambda x, _: error(model(x), x))
 
 
@@ -523,7 +551,8 @@ FOR_DDP = (
     *(validation_on_rank_0, training_in_eval_mode, forward_called_directly),
     *(backbone_called_directly, all_skip_but_step, unused_weights, static_graph),
     *(communication_hook, joining, barrier_and_new_group, modes_of_the_script),
-    teacher_and_average,
+    *(teacher_and_average, static_graph_set_later, more_calls_on_one_rank),
+    checkpoint_of_the_model,
 )
 FOR_FSDP = (
     *(reentrant_checkpoints, sync_chosen_after_the_call, retained_graph, head_in_the_loss),

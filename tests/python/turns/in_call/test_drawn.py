@@ -56,7 +56,10 @@ class Script:
     skips_sync: bool
     clears: str  # when
     between: list[str]  # the call and the backward pass, for each batch
-    whole = True  # its teacher is
+
+    @property
+    def whole(self):
+        return "teacher" in self.between
 
     @classmethod
     def draw(cls, seed, wrappers):

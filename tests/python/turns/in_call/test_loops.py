@@ -15,7 +15,7 @@ from versions import needs
 
 import seqsync.torch
 from seqsync.torch._core import handshakes
-from turns.in_call import loops, states
+from turns.in_call import loops, states, weights
 from turns.in_call.support import PROBES, WIDTH, Job, Net, compare, count, error, expecting, run
 from turns.support import launch as launch
 from turns.support import set_variable
@@ -48,7 +48,7 @@ def test_the_usual_loops(launch):
 @thorough
 @pytest.mark.parametrize(
     "functions",
-    [COMMON, (*loops.WITHOUT_ZERO, *loops.FOR_DDP), states.FOR_DDP],
+    [COMMON, (*loops.WITHOUT_ZERO, *loops.FOR_DDP), (*states.FOR_DDP, *weights.FOR_DDP)],
     ids=["common", "loops", "states"],
 )
 def test_ddp(launch, functions):
@@ -58,7 +58,8 @@ def test_ddp(launch, functions):
 @thorough
 @needs_fsdp
 def test_fsdp(launch):
-    launch(compare, 2, cases("FSDP2", *COMMON, *loops.WITHOUT_ZERO, *loops.FOR_FSDP))
+    functions = *COMMON, *loops.WITHOUT_ZERO, *loops.FOR_FSDP, *weights.FOR_FSDP
+    launch(compare, 2, cases("FSDP2", *functions))
 
 
 @thorough
@@ -83,7 +84,7 @@ def test_prepared_models(launch, wrapper):
     if wrapper == "Fabric":
         importlib.import_module("lightning.fabric")
     functions = loops.no_sync, loops.several_calls, loops.gan, loops.language_model
-    launch(compare, 2, cases(wrapper, *functions))
+    launch(compare, 2, cases(wrapper, *functions, weights.clip_in_each_microbatch))
 
 
 @thorough
@@ -92,6 +93,7 @@ def test_prepared_models(launch, wrapper):
 def test_more_ranks(launch, workers, size):
     functions = loops.only_one_rank_waits, loops.zero_grad_and_accumulation, states.attributes
     on_ddp = cases("DDP", *functions, states.experts_and_swapping_in_a_replay)
+    on_ddp += cases("DDP", weights.layer_drop_in_one_group, weights.clip_in_each_microbatch)
     on_fsdp = cases("FSDP2", *functions, loops.sync_chosen_after_the_call)
     launch(compare, size, on_ddp + on_fsdp, workers=workers)
 
@@ -193,6 +195,8 @@ def _gradients():
         p.register_post_accumulate_grad_hook(count_gradients)
     for i in range(6):
         events.clear()
+        if i == 2:  # until the first average, each rank gets the gradients of its own batch
+            counts.clear()
         with job.no_sync(model, i % 2 == 0):
             loss = error(model(job.batch(40 + job.rank)), 1)
             if i % 2 == 0:
@@ -253,7 +257,7 @@ def test_the_step_of_lightning_runs_once(launch):
 def _own_lines():
     @expecting(whole=True)
     def with_turns(job):
-        model = job.wrap()
+        model = job.wrap(lambda: Net(reentrant=True), static_graph=True)
         for _ in range(2):
             for x in seqsync.torch.turns(model, job.batch()):
                 error(model(x), x).backward()

@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 import seqsync.torch
 from turns.in_call.support import WIDTH, Job, Net, error, weights_of
+from turns.in_call.weights import Momentum
 from turns.support import launch as launch
 from turns.support import set_variable
 
@@ -83,6 +84,64 @@ def one_rank_clears(job):
     yield model, loss
 
 
+def first_owner_clears(job):
+    model = job.wrap()
+    for p in model.parameters():
+        p.grad = torch.ones_like(p)
+    loss = error(model(job.batch(40 - job.rank)), 1)  # calls
+    if job.rank == 0:
+        model.zero_grad()
+    yield model, loss
+
+
+def after_a_step_and_a_microbatch(job):
+    model = job.wrap()
+    for i in range(3):
+        with job.no_sync(model, i != 1):
+            error(model(job.batch()), 1).backward()
+    return model
+
+
+def late_clip_before_the_average(job):
+    model = after_a_step_and_a_microbatch(job)
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)  # clips
+    yield model, error(model(job.batch()), 1)
+
+
+def one_rank_drops_a_microbatch(job):
+    model = after_a_step_and_a_microbatch(job)
+    if job.rank == 1:
+        model.zero_grad()
+    yield model, error(model(job.batch()), 1)  # calls
+
+
+def late_update_in_the_call(job):
+    model = job.wrap(Momentum)
+    yield model, model(job.batch(), updates=False)
+    yield model, model(job.batch(), updates=True)  # updates
+
+
+def update_after_the_call(job):
+    model = job.wrap()
+    loss = error(model(job.batch()), 1)
+    job.nets[0].first.bias.data.add_(1)  # changes
+    yield model, loss
+
+
+class WithFeatures(Net):
+    def forward(self, x):
+        features = self.blocks[0](self.first(x))
+        return self.last(self.blocks[1](features)), features
+
+
+def hook_on_features(job):
+    model = job.wrap(WithFeatures)
+    y, features = model(job.batch())  # calls
+    y.register_hook(lambda grad: 2 * grad)  # nothing else depends on it
+    features.register_hook(lambda grad: -grad)
+    yield model, error(y, features)
+
+
 def one_rank_skips(job):
     model = job.wrap()
     with model.no_sync():
@@ -100,7 +159,13 @@ MISTAKES = [
     (counter_in_c, "a repeat of the model's call gives other values to", "# counts"),
     (features_by_a_hidden_route, "uses a tensor that has left the model's call", "# leaks"),
     (step_inside_backward, "SGD steps inside the backward pass", None),
-    (one_rank_clears, "clears or changes the gradients between the call at", "# calls"),
+    (one_rank_clears, "some ranks clear or use the gradients between the call at", "# calls"),
+    (first_owner_clears, "some ranks clear or use the gradients between the call at", "# calls"),
+    (late_clip_before_the_average, "uses gradients that have not been averaged", "# clips"),
+    (one_rank_drops_a_microbatch, "only some ranks have cleared gradients", "# calls"),
+    (late_update_in_the_call, "has changed the weight teacher.weight", "# updates"),
+    (update_after_the_call, "the script has changed the weight first.bias at", "# changes"),
+    (hook_on_features, "an output of the call at .* on which another output depends", "# calls"),
     (one_rank_skips, "all ranks must make the same training calls of Net", None),
 ]
 
@@ -129,7 +194,7 @@ def test_the_error_names_the_line(launch, mistake, message, comment):
     text = next(text for text in launch(_make, mistake) if re.search(message, text))
     if comment:
         source, _ = inspect.getsourcelines(sys.modules[__name__])
-        (number,) = re.findall(rf"{re.escape(__file__)}:(\d+)", text)
+        number, *_ = re.findall(rf"{re.escape(__file__)}:(\d+)", text)
         assert comment in source[int(number) - 1], text
 
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
@@ -18,7 +17,6 @@ Method = Callable[..., Any]
 
 class _Thread(threading.local):
     is_preparing = False  # accelerate or Fabric is, and may still wrap or copy the model
-    is_for_trainer = False
 
 
 class Wrappers:
@@ -56,20 +54,10 @@ class Wrappers:
     def _is_wanted(self) -> bool:
         return not self._thread.is_preparing and not self._session.is_off()
 
-    @contextlib.contextmanager
-    def _preparing(self, is_for_trainer: bool = False) -> Iterator[None]:
-        with (
-            _patches.patched(self._thread, "is_preparing", True),
-            _patches.patched(self._thread, "is_for_trainer", is_for_trainer),
-        ):
-            yield
+    def _preparing(self) -> _patches.Patch:
+        return _patches.patched(self._thread, "is_preparing", True)
 
     def ddp(self, original: Method, ddp: Any, *args: Any, **kwargs: Any) -> None:
-        # A static graph would count the passes of all turns in the first step, and then expect as
-        # many gradients while it averages. The dynamic one has the same results.
-        if kwargs.get("static_graph") and not self._thread.is_for_trainer:
-            if not self._session.is_off():
-                kwargs |= {"static_graph": False, "find_unused_parameters": True}
         original(ddp, *args, **kwargs)
         self._watch(ddp)
 
@@ -97,7 +85,7 @@ class Wrappers:
 
     def accelerate(self, original: Method, accelerator: Any, *args: Any, **kwargs: Any) -> Any:
         is_for_trainer = hasattr(accelerator, "_seqsync_of_trainer")  # which repeats its steps
-        with self._preparing(is_for_trainer):
+        with self._preparing():
             prepared = original(accelerator, *args, **kwargs)
         if not is_for_trainer:
             self._session.note_accelerator(accelerator)

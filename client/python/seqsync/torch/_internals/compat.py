@@ -656,6 +656,18 @@ def arm_ddp(ddp: Any, loss: Tensor) -> Tensor:
     return cast(Tensor, ddp._post_forward(loss))
 
 
+def make_ddp_dynamic(ddp: Any) -> None:
+    """Replaces the reducer of a static graph by one that finds the unused weights in each pass."""
+    ddp.static_graph = False
+    ddp.find_unused_parameters = True
+    ddp.reducer._remove_autograd_hooks()
+    weights, are_sparse = ddp._build_params_for_reducer()
+    names = ddp._build_debug_param_to_name_mapping(weights)
+    ddp._ddp_init_helper(weights, are_sparse, names, False)
+    for hook, state in ddp._comm_hooks:
+        torch.distributed._register_comm_hook(ddp.reducer, state, hook)
+
+
 def experimental_option_of_ddp(ddp: Any) -> str | None:
     """Names an option with which DDP averages in hooks of its own, or steps the optimizer."""
     if getattr(ddp, "_use_python_reducer", False):

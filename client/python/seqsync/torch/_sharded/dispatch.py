@@ -137,8 +137,7 @@ def dispatch(
 ) -> Any:
     """Returns `func(*args, **kwargs)`, computed by `rule` if possible."""
     if log := operand_log.current():
-        # A target may have no values yet.
-        read = *args[writes:], *(x for key, x in kwargs.items() if key not in ("out", "device"))
+        read = operand_log.values_read(args, kwargs, writes)
         return log.run(name, read, lambda: dispatch(func, args, kwargs, name, rule, writes, query))
     if views.rewinding.period:  # a checkpoint is recomputing
         args, kwargs = each_tensor((args, kwargs), views.as_before)

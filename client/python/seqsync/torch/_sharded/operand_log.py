@@ -2,8 +2,8 @@
 
     x = x * SETTINGS["strength"] + self.table[:length]    # a number, and a plain tensor
 
-Each rank takes these from its own process. `_models/turns/operands.py` compares the logs of the
-ranks. A sharded operand needs no entry, since it follows from earlier ones.
+Each rank takes these from its own process. `_models/turns/in_call/operands.py` compares the
+ranks' logs. A sharded operand needs no entry, since it follows from earlier ones.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import dataclasses
 import functools
 import sys
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import CodeType, FrameType
 from typing import Any, NamedTuple, TypeVar
 
@@ -117,6 +117,11 @@ active = _Active()
 
 def current() -> OperandLog | None:
     return None if active.is_paused or compat.in_transform() else active.log
+
+
+def values_read(args: Sequence[object], kwargs: Mapping[str, object], writes: bool) -> list[object]:
+    """Returns the operands without the target, which may have no values yet."""
+    return [*args[writes:], *(x for key, x in kwargs.items() if key not in ("out", "device"))]
 
 
 def paused(compute: Callable[[], T]) -> T:

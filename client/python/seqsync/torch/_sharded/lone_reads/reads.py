@@ -124,15 +124,15 @@ class Reads(Handshakes):
     def serve(self, intent: Intent) -> None:
         if running.call:  # the ranks have met at its start
             return
-        if not self.have_all_come(intent) and intent == Intent.CALL:
+        if Intent.AWAY in self.intents_of_all(intent) and intent == Intent.CALL:
             raise Error("INVALID: other ranks have gone on to a collective without this call")
 
-    def have_all_come(self, intent: Intent = Intent.CALL) -> bool:
-        """Like `serve`, but returns False if the script of another rank has gone on."""
+    def intents_of_all(self, intent: Intent) -> set[Intent]:
+        """Like `serve`, but returns why the ranks have come, and leaves the rest to the caller."""
         intents = {message.intent for message in self._serve_all(intent)}
         if Intent.EXIT in intents:
             self.is_needed = False
-        return Intent.AWAY not in intents
+        return intents
 
     def serve_in_background(self) -> None:
         if any(message.intent == Intent.EXIT for message in self._handshake(Intent.AWAY)):

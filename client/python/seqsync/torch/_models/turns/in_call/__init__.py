@@ -14,8 +14,10 @@ What a turn gets from its owner, and what it gives back:
     frozen.py           frozen weights that differ between the ranks
     own_device.py       values that name a rank's GPU
     threads.py          autocast and other `with` blocks, and the thread of the later turns
+    weight_access.py    notices writes to the weights, and uses of their gradients
     operands.py         notices whatever a turn has not got
     results.py          outputs and changes; `logits/` keeps the logits from being computed whole
+    inner_outputs.py    outputs on which others depend
 
 The script between a call and the end of its backward pass:
 
@@ -23,6 +25,7 @@ The script between a call and the end of its backward pass:
     hold_times.py       notices that it takes long
     script_backward.py  finds out what its backward pass wants
     gradients.py        divides the gradients, and keeps them from its `zero_grad`
+    local_gradients.py  gives it its own gradients, if it uses them before their average
     reducers.py         DDP, FSDP2 and ZeRO
     watched.py          what lasts from one call to the next, and the meetings of the ranks
 """

@@ -40,6 +40,7 @@ from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded.call import running, source_line
 
 _MARK = "_seqsync_watched"
+_CHECKPOINTED = "it is checkpointed as a whole; checkpoint its layers"
 _LIGHTNING = "lightning.pytorch", "pytorch_lightning"
 
 
@@ -138,6 +139,7 @@ def enter_ddp(ddp: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
 def enter_call(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps the call of a module, with its hooks."""
     if _is_decided(module):
+        _warn_if_recomputed(module)
         return (yield args, kwargs)
     method = yield from wrap.wrapped_method()
     return (yield from _route(module, method, args, kwargs))
@@ -166,6 +168,15 @@ def _is_decided(module: nn.Module) -> bool:
     if process.turn or process.is_verifying or running.call or _thread.is_whole:
         return True
     return vars(module).get(_MARK) is None or holding.calls.is_busy or compat.in_backward()
+
+
+def _warn_if_recomputed(module: nn.Module) -> None:
+    """Under a reentrant checkpoint, the only call with gradients is in the backward pass."""
+    model: WatchedModel | None = vars(module).get(_MARK)
+    if model is None or model.module is not module or process.turn or running.call:
+        return
+    if compat.in_backward() and torch.is_grad_enabled() and model.is_on():
+        _warn_of_whole(model, f"{type(module).__name__} runs unsplit, since {_CHECKPOINTED}")
 
 
 def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wrapping:
@@ -275,7 +286,7 @@ def _obstacle(model: WatchedModel, module: nn.Module) -> str | None:
     if str(getattr(vars(module).get("forward"), "__module__", "")).startswith(_LIGHTNING):
         return "its training_step calls no module with a stack of layers"
     if compat.in_checkpoint():
-        return "it is checkpointed as a whole; checkpoint its layers"
+        return _CHECKPOINTED
     if any(isinstance(x, nn.SyncBatchNorm) and x.training for x in module.modules()):
         return "its SyncBatchNorm needs the batches of all ranks at once"
     if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
@@ -297,6 +308,7 @@ def _begin(
         return None
     holding.release("another call")
     model.line = source_line()
+    model.local_gradients.check()
     with patched(holding.calls, "is_busy", True):
         if model.adapter is None:
             model.start()
@@ -332,10 +344,16 @@ def _agree(
     kept = [type(x).__name__ for x in request.kept_on_rank(arguments)]
     autocast = torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type)
     kind = zlib.crc32(repr((type(module).__name__, kept, autocast)).encode())
-    rows = model.meet(Meeting.CALL, 0, size, kind, model.expects_wait())
-    sizes, kinds, waits, _ = zip(*rows, strict=True)
+    gradients = model.needs_own_gradients(), model.local_gradients.are_mixed
+    rows = model.meet(Meeting.CALL, 0, size, kind, model.expects_wait(), *gradients)
+    sizes, kinds, waits, need_own, are_mixed = zip(*rows, strict=True)
     if min(sizes) < 0:
         raise _ObstacleError("an argument of another rank cannot be copied between ranks")
+    if len(set(are_mixed)) > 1:
+        raise UnsupportedError(
+            f"before the call at {model.line}, only some ranks have cleared gradients that had no "
+            "average yet, and so were mixed with those of other ranks' batches; clear them on all"
+        )
     if not any(sizes):
         return None
     if len(set(kinds)) > 1:
@@ -347,4 +365,4 @@ def _agree(
     saved = request.Request(runtime, module, method, inputs, arguments, model.changing.get(module))
     for p in saved.trainable():
         model.add_weight(p)
-    return CallInTurns(model, saved, owners, model.next_number(), is_relayed=not any(waits))
+    return CallInTurns(model, saved, owners, model.next_number(), not any(waits), any(need_own))

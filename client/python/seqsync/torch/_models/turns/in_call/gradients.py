@@ -17,6 +17,7 @@ from torch.autograd.graph import Node
 
 from seqsync import _patches
 from seqsync.torch._internals import compat
+from seqsync.torch._models.turns.in_call.weight_access import GradientUse
 
 Grads = Sequence[Tensor | None]
 
@@ -60,8 +61,12 @@ class Outputs:
 
 def nodes_of(roots: Iterable[Any]) -> set[Node]:
     """Returns all nodes that a backward pass from these tensors or gradient edges may run."""
+    return nodes_from(_node(x) for x in roots if not isinstance(x, Tensor) or x.requires_grad)
+
+
+def nodes_from(first: Iterable[Node | None]) -> set[Node]:
     found = set()
-    pending = [_node(x) for x in roots if not isinstance(x, Tensor) or x.requires_grad]
+    pending = list(first)
     while pending:
         node = pending.pop()
         if node is not None and node not in found:
@@ -114,8 +119,8 @@ class Between(enum.IntEnum):
     """What a script does with `.grad` between a call and `backward()`."""
 
     NOTHING = 0
-    CLEARS = 1  # or there is no gradient, so that it may clear them unseen
-    CHANGES = 2
+    CLEARS = 1
+    CHANGES = 2  # or reads
 
 
 class EarlyGradients:
@@ -134,13 +139,16 @@ class EarlyGradients:
         self._find_weights = find_weights  # a turn may show further ones
         self._weights: list[Tensor] = []
         self.expected: Between | None = None  # known once this rank serves a turn early
+        self._has_cleared_some = False
         self._hidden: list[tuple[Tensor, Tensor]] = []
         self._stamps: list[tuple[int, int]] = []
+        self._use: GradientUse | None = None
 
     def before_early_turn(self, between: Between) -> None:
         if self.expected is None:
             self.expected = between
             for p in self._find_weights() if between is Between.CLEARS else ():
+                self._has_cleared_some |= p.grad is not None
                 p.grad = None
 
     def before_return(self) -> None:
@@ -150,13 +158,15 @@ class EarlyGradients:
             for p, _ in self._hidden:
                 p.grad = None
         self._stamps = stamps_of(self._weights)
+        self._use = GradientUse(self._weights)
 
     def before_backward(self) -> Between:
         """Hands the hidden gradients over, and returns what the script has done."""
-        if all(p.grad is None for p in self._weights):
-            between = Between.CLEARS
-        elif stamps_of(self._weights) == self._stamps:
+        use, self._use = self._use, None
+        if not (use and use.line) and stamps_of(self._weights) == self._stamps:
             between = Between.NOTHING
+        elif all(p.grad is None for p in self._weights):
+            between = Between.CLEARS
         else:
             between = Between.CHANGES
         while self._hidden:
@@ -165,7 +175,9 @@ class EarlyGradients:
         return between
 
     def has_lost_some(self, between: Between) -> bool:
-        """Returns whether the script has changed gradients that it was expected to leave alone."""
+        """Returns whether the script has not treated its gradients as the first owner's has."""
+        if self.expected is Between.CLEARS:
+            return self._has_cleared_some and between is Between.NOTHING
         had_some = any(identity for identity, _ in self._stamps)
         return self.expected is Between.NOTHING and had_some and between is not Between.NOTHING
 

@@ -26,16 +26,14 @@ from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
 
 # A collective from these modules moves weights, gradients or shards, and not the script's values.
-_OF_FRAMEWORKS = "seqsync.torch._transport", "deepspeed.", "colossalai.", "torch.nn.parallel."
-_OF_FRAMEWORKS += "torch.distributed.fsdp", "torch.distributed._composable"
-_OF_FRAMEWORKS += "torch.distributed.tensor", "torch.distributed._tensor"
+OF_FRAMEWORKS = "seqsync.torch._transport", "deepspeed.", "colossalai.", "torch.nn.parallel."
+OF_FRAMEWORKS += "torch.distributed.fsdp", "torch.distributed._composable"
+OF_FRAMEWORKS += "torch.distributed.tensor", "torch.distributed._tensor"
 _PASSING = "torch.", "seqsync.", "accelerate.", "lightning.", "contextlib"
 
 
 class Waiting(Protocol):
     """A call that has returned, and has had no backward pass."""
-
-    thread: int
 
     def release(self, cause: str | None) -> None: ...
 
@@ -44,6 +42,7 @@ class Waiting(Protocol):
 class _Calls:
     held: Waiting | None = None
     waiting: weakref.WeakSet[Waiting] = dataclasses.field(default_factory=weakref.WeakSet)
+    thread: int | None = None  # that has made the latest call
     is_busy: bool = False  # seqsync's own code or a pass is running
     collective_in_model: str | None = None  # the line of the first in the running pass
 
@@ -94,10 +93,13 @@ def _before_collective() -> None:
         if is_in_forward and not running.in_marked_module:
             calls.collective_in_model = calls.collective_in_model or _line_of_script()
         return
-    thread = threading.get_ident()
-    # Another thread may save a checkpoint meanwhile, but cannot stop the script for a pass.
-    if compat.in_backward() or any(call.thread == thread for call in calls.waiting):
+    if compat.in_backward() or is_on_script_thread():
         release("a collective")
+
+
+def is_on_script_thread() -> bool:
+    """Another thread may save a checkpoint meanwhile, but cannot stop the script for a pass."""
+    return calls.thread == threading.get_ident()
 
 
 def _line_of_script() -> str | None:
@@ -105,7 +107,7 @@ def _line_of_script() -> str | None:
     frame: FrameType | None = sys._getframe()
     while frame:
         module_name = str(frame.f_globals.get("__name__"))
-        if module_name.startswith(_OF_FRAMEWORKS):
+        if module_name.startswith(OF_FRAMEWORKS):
             return None
         if not module_name.startswith(_PASSING):
             return f"{frame.f_code.co_filename}:{frame.f_lineno}"

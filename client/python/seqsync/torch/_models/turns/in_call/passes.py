@@ -23,7 +23,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.separate.packing import Packed, broadcast, pack
 from seqsync.torch._models.turns.adapter import Turn, process
-from seqsync.torch._models.turns.in_call import contents, gradients, own_device
+from seqsync.torch._models.turns.in_call import contents, gradients, local_gradients, own_device
 from seqsync.torch._models.turns.in_call.gradients import Grads, Outputs
 from seqsync.torch._models.turns.in_call.operands import Operands
 from seqsync.torch._models.turns.in_call.request import Derivative, Request, containers_in
@@ -57,8 +57,11 @@ class ForwardResult(NamedTuple):
 class Passes:
     """The turn of `owner`. All methods are collective."""
 
-    def __init__(self, model: WatchedModel, request: Request, owner: int) -> None:
+    def __init__(
+        self, model: WatchedModel, request: Request, owner: int, sums_on_owner: bool
+    ) -> None:
         self._model = model
+        self._sums_on_owner = sums_on_owner  # see local_gradients.py
         self._request = request
         self._runtime = request.runtime
         self._group = request.runtime.group
@@ -84,6 +87,7 @@ class Passes:
         self, surroundings: Callable[[Callable[[], Any]], Any] | None = None
     ) -> ForwardResult:
         """Runs or repeats it. Only the owner needs the result."""
+        self._request.state.weights.check(self._model.line)
         run = surroundings or self._request.surroundings.run
         with self._as_at_first(), self._running():
             outcome: ForwardResult = run(self._forward)
@@ -219,7 +223,7 @@ class Passes:
 
         # The owner's backward pass changes its buffers and attributes as in the plain run.
         installed = request.state.installed(graph.state, with_opaque=not self.is_own)
-        with self._in_backward():
+        with self._in_backward(), self._keeping_gradients():
             with installed as (_, edits), gradients.at_leaves(self._divider(graph.leaves)):
                 streams.set_states(device, random_states)
                 self._run_backward(loss, graph.leaves, only, is_last)
@@ -229,6 +233,11 @@ class Passes:
             self.apply(results.unpack(results.tensors)[1])
         self._check()
         return self._sum_of_gradients(graph.leaves), random_states
+
+    def _keeping_gradients(self) -> contextlib.AbstractContextManager[None]:
+        if not self._sums_on_owner:
+            return contextlib.nullcontext()
+        return local_gradients.summed_on_owner(self._group, self.is_own, self._model.weights)
 
     def _scaled(self, grads: Grads, graph: _Graph) -> Grads:
         """A shard has several times its gradient, which must not overflow float16."""
@@ -253,7 +262,11 @@ class Passes:
         self, loss: Tensor, leaves: list[Tensor], only: list[int] | None, is_last: bool
     ) -> None:
         if only is None:
-            self._model.reducer.backward(loss, is_last)
+            reducer = self._model.reducer
+            is_last &= not self._sums_on_owner
+            if is_last:  # a rank that waits for the average would not join the turn's collectives
+                is_last = all(flag for (flag,) in self._group.numbers(reducer.can_end_in(loss)))
+            reducer.backward(loss, is_last)
             return
         weights = self._model.weights()
         torch.autograd.backward(loss, inputs=[*leaves, *(weights[i] for i in only)])

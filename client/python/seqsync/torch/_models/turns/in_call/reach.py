@@ -1,4 +1,4 @@
-"""Finds the mutable objects that a model's code can reach, other than its weights.
+"""Finds the mutable objects that a model's code can reach.
 
     self.strength                       # an attribute of a module, or of an object in one
     SETTINGS["strength"]                # a global variable that a method names
@@ -58,12 +58,14 @@ class Reach:
         self.scalars: dict[str, dict[Any, Any]] = {}  # by the path of their table, and their key
         self.data: dict[tuple[str, Any], Any] = {}  # the other values that can be sent, likewise
         self.modules: list[nn.Module] = []
+        self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
         self._machines: list[object] = []  # objects that move weights in the background
         self._seen: set[int] = set()
         self._packages: set[str] = set()  # that define its modules
         self._tables: dict[int, tuple[str, Names, set[str]]] = {}  # by the id of their owner
         self._names: set[str] = set()  # that the code found so far reads as attributes
         self._pending: deque[tuple[str, Any, int]] = deque()
+        self._add_sharded_weights(module)
         self._add_modules("", module)
         self._pending.extend((f"argument {i}", x, 0) for i, x in enumerate(others))
         while self._pending:
@@ -79,6 +81,24 @@ class Reach:
         futures = [x for x in values if isinstance(x, concurrent.futures.Future)]
         concurrent.futures.wait(futures, _WAIT_SECONDS)
 
+    def resting_weights(self) -> dict[str, Tensor]:
+        """Returns the weights that only the model's own code would write to during a pass."""
+        if self._machines or len({p.device for p in self.weights.values()}) > 1:  # it swaps blocks
+            return {}
+        return {path: p for path, p in self.weights.items() if type(p) is nn.Parameter}
+
+    def _add_sharded_weights(self, module: nn.Module) -> None:
+        """FSDP2 puts gathered copies in their place for a while."""
+        for position, entry in enumerate(compat.fsdp_parameters(module)):
+            self.weights[f"number {position} of FSDP2"] = entry.sharded
+            self._seen.update(entry.ids, [id(entry.sharded)])
+
+    def _add_weights(self, prefix: str, module: nn.Module) -> None:
+        for name, p in compat.parameters_of(module).items():
+            if p is not None and id(p) not in self._seen and not hasattr(p, "ds_id"):  # of ZeRO-3
+                self._seen.add(id(p))
+                self.weights[f"{prefix}.{name}".lstrip(".")] = p
+
     def _add_modules(self, prefix: str, root: nn.Module) -> None:
         found = [
             each for each in root.named_modules(prefix=prefix) if id(each[1]) not in self._seen
@@ -86,6 +106,7 @@ class Reach:
         self._seen.update(id(module) for _, module in found)
         for path, module in found:
             self.modules.append(module)
+            self._add_weights(path, module)
             attributes = vars(module)
             own = {
                 name: x

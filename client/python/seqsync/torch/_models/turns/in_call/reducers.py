@@ -33,6 +33,7 @@ class Reducer:
 
     communicates = False  # in every backward pass, between all ranks
     must_be_called = False  # a call that goes around the wrapper is not a usual training call
+    is_due = False  # a call outside `no_sync` has not been averaged yet
     has_joined_ranks = False  # under DDP's `Join`, some have run out of batches
 
     def why_unknown(self) -> str | None:
@@ -48,9 +49,20 @@ class Reducer:
     def begin(self, outside: dict[Node, Tensor]) -> None:
         """Precedes the script's backward pass, which also reaches these weights of the model."""
 
+    def will_average(self) -> bool:
+        """Returns whether the wrapper averages the gradients in the next backward pass."""
+        return False
+
+    def can_end_in(self, loss: Tensor) -> bool:
+        """Returns whether the last turn may average, if all ranks of the group say so."""
+        return True
+
     def backward(self, loss: Tensor, is_last: bool) -> None:
         """Runs the backward pass of a turn. `is_last` says that the script's runs no other."""
         loss.backward()
+
+    def end(self) -> None:
+        """Follows the script's backward pass, if an average was due."""
 
     def scale(self) -> float:
         """Returns the factor that the wrapper would apply to the gradients of the outputs."""
@@ -64,8 +76,7 @@ class DdpReducer(Reducer):
 
     def __init__(self, ddp: Any) -> None:
         self._ddp = weakref.ref(ddp)
-        self.is_due = False  # a call outside `no_sync` has not been averaged yet
-        self._uses_weights_outside = False
+        self.may_overlap = True  # the average and the last turn; if not, it follows the pass
         self._stamps: list[tuple[int, int]] = []
 
     def why_unknown(self) -> str | None:
@@ -80,6 +91,10 @@ class DdpReducer(Reducer):
     def unarmed(self) -> Iterator[None]:
         """Surrounds a call of DDP with gradients."""
         ddp: Any = self._ddp()
+        # A static graph would count the passes of all turns in the first step, and then expect as
+        # many gradients while it averages. The dynamic one has the same results.
+        if ddp.static_graph:
+            compat.make_ddp_dynamic(ddp)
 
         def end_forward(original: Callable[[object], object], output: object) -> object:
             syncs = ddp.require_backward_grad_sync
@@ -104,25 +119,31 @@ class DdpReducer(Reducer):
             yield
 
     def begin(self, outside: dict[Node, Tensor]) -> None:
-        self._uses_weights_outside = bool(outside)
+        self.may_overlap = not outside
         self._stamps = stamps_of(self.weights())
 
-    def backward(self, loss: Tensor, is_last: bool) -> None:
-        ddp = self._ddp()
-        if ddp and is_last and self.is_due and self._completes_all_weights(loss):
-            self._average(ddp, loss)
-        else:
-            loss.backward()
+    @property
+    def finds_unused(self) -> bool:
+        return bool(getattr(self._ddp(), "find_unused_parameters", False))
 
-    def _completes_all_weights(self, loss: Tensor) -> bool:
+    def will_average(self) -> bool:
+        return self.is_due or bool(getattr(self._ddp(), "require_backward_grad_sync", False))
+
+    def can_end_in(self, loss: Tensor) -> bool:
         """DDP needs exactly one gradient for each weight. A reentrant checkpoint hides its own."""
         weights = set(map(id, self.weights()))
-        if self._uses_weights_outside or not weights:
+        if not (self.is_due and self.may_overlap and weights):
             return False
         return weights.issubset(map(id, leaves_of(nodes_of([loss])).values()))
 
+    def backward(self, loss: Tensor, is_last: bool) -> None:
+        if is_last:
+            self._average(self._ddp(), loss)
+        else:
+            loss.backward()
+
     def end(self) -> None:
-        """Follows the script's backward pass, and averages what no turn has."""
+        """Averages what no turn has."""
         ddp = self._ddp()
         weights = self.weights()
         have_changed = list(map(operator.ne, stamps_of(weights), self._stamps))

@@ -30,6 +30,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns.in_call import holding, logits, threads
 from seqsync.torch._models.turns.in_call.gradients import Between, EarlyGradients, Grads
+from seqsync.torch._models.turns.in_call.inner_outputs import InnerOutputs
 from seqsync.torch._models.turns.in_call.passes import ForwardResult, Passes
 from seqsync.torch._models.turns.in_call.request import Derivative, Request
 from seqsync.torch._models.turns.in_call.watched import Meeting, WatchedModel
@@ -61,6 +62,7 @@ class CallInTurns:
         owners: The ranks of the group, in the order of their turns.
         number: Equal on all ranks.
         is_relayed: Whether to try a relay.
+        sums_on_owner: Whether each rank is to get the gradients of its own batch.
     """
 
     def __init__(
@@ -70,15 +72,17 @@ class CallInTurns:
         owners: Sequence[int],
         number: int,
         is_relayed: bool,
+        sums_on_owner: bool,
     ) -> None:
         self.model = model
-        self.thread = threading.get_ident()
+        self.sums_on_owner = sums_on_owner
+        self.inner_outputs = InnerOutputs()
         self.anchor = torch.empty(0, device=request.device, requires_grad=True)
         self.wish: Wish | None = None
         self._request = request
         self._number = number
         self._is_relayed = is_relayed
-        self._turns = [Passes(model, request, owner) for owner in owners]
+        self._turns = [Passes(model, request, owner, sums_on_owner) for owner in owners]
         self._unstarted = self._turns.copy()
         self._due: list[Passes] = []  # for a backward pass, the next one last
         self._outcome: ForwardResult | None = None
@@ -126,6 +130,7 @@ class CallInTurns:
         self.model.reducer.before_return()
         self.model.holds.begin()
         holding.calls.waiting.add(self)
+        holding.calls.thread = threading.get_ident()
         if self._is_relayed:
             holding.calls.held = self
         if not is_differentiable:
@@ -170,6 +175,7 @@ class CallInTurns:
             tensors = apply(self, outcome.tensors, self.anchor, *request.differentiable)
         value, edits, written = outcome.results.unpack(tensors)
         if not request.is_derivative:
+            self.inner_outputs = outcome.results.inner
             streams.set_states(request.stream_device, outcome.streams)
             request.state.keep(outcome.state)
             self._own_turn.apply(edits)
@@ -214,14 +220,13 @@ class CallInTurns:
         if self._early.has_lost_some(self._between):
             with self._computing():
                 raise UnsupportedError(
-                    f"this rank clears or changes the gradients between the call at "
-                    f"{self.model.line} and backward(), and another rank does not; do that on all "
-                    "ranks, or before the call"
+                    f"some ranks clear or use the gradients between the call at {self.model.line} "
+                    "and backward(), and others do not; do that on all ranks, or before the call"
                 )
         self._early.expected = None
         if self._between is Between.CHANGES:
             holding.forget(self)
-            self.release(f"a change of the gradients after the call at {self.model.line}")
+            self.release(f"a use of the gradients after the call at {self.model.line}")
 
     def backward(self, grads: Grads) -> Grads:
         """Serves all remaining turns, and returns the gradients of this rank's inputs."""
@@ -260,7 +265,7 @@ class CallInTurns:
             if self._unstarted:
                 self._advance()
         if self._due:
-            self.model.meet(Meeting.BACKWARD, self._number)
+            self.model.meet_for_backward(self._number)
         while self._due:
             self._serve(grads, only, is_last)
 
@@ -293,7 +298,7 @@ class CallInTurns:
         with self._computing():
             number = self.model.next_number(Meeting.DERIVATIVE, self._number)
             self._on_worker(self._due[-1].drop_graph)
-        call = CallInTurns(self.model, request, owners, number, is_relayed=False)
+        call = CallInTurns(self.model, request, owners, number, False, self.sums_on_owner)
         with call._computing():
             self._on_worker(call._finish_forward_passes)
         found, _ = call._give_to_script()

@@ -2,7 +2,7 @@
 
 That is the return value, and whatever the call has left in attributes, variables and arguments.
 All of it becomes whole, since the owner's script runs alone. Logits are too large for that, so
-their owner gets the operands of the head, and computes what it reads (logits.py).
+their owner gets the operands of the head, and computes what it reads (`logits/`).
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._models.separate import own_logits
 from seqsync.torch._models.separate.packing import pack
 from seqsync.torch._models.turns.in_call import contents, logits
+from seqsync.torch._models.turns.in_call.inner_outputs import InnerOutputs, find_inner
 from seqsync.torch._models.turns.in_call.state import Edits
 from seqsync.torch._sharded.call import agreed
 from seqsync.torch._sharded.logits.head_chunks import Transform
@@ -76,11 +77,15 @@ class Results:
         # For each tensor, the steps and the number of operands of its head, if it has one.
         self._heads: list[tuple[Sequence[Transform], int] | None] = []
         self.tensors: list[Tensor] = []
+        sources = []
         with agreed():
             for x in packed.tensors:
                 head = own_logits.head_of(x)
+                sources.append(head.hidden if head else x)
                 self._heads.append((head.steps, 1 + len(head.weights)) if head else None)
                 self.tensors += map(full_tensor, (head.hidden, *head.weights) if head else [x])
+        self._are_inner = find_inner(sources)
+        self.inner = InnerOutputs()  # among those that `unpack` has returned
 
     def unpack(self, tensors: Sequence[Tensor]) -> tuple[Any, Edits, dict[int, Tensor]]:
         """Returns the arguments of the constructor, with `tensors` in the place of its own."""
@@ -92,6 +97,8 @@ class Results:
                 restored.append(logits.defer(steps, list(itertools.islice(remaining, count))))
             else:
                 restored.append(next(remaining))
+        inner = itertools.compress(restored, self._are_inner)
+        self.inner = InnerOutputs([x for x in inner if x.requires_grad])
         value, edits, written = self._packed.unpack(restored)
         return value, self._other_edits | edits, written
 

@@ -27,6 +27,7 @@ from seqsync.torch._models.turns.in_call.watched import WatchedModel
 @functools.cache
 def install() -> None:
     _patches.script_backward(compat.uncompiled(_run, recursive=False))
+    _patches.before_optimizer_step(_before_step)
 
 
 def _run(
@@ -43,39 +44,56 @@ def _run(
     run = functools.partial(engine, roots, grads, retains_graph, creates_graph)
     if holding.calls.is_busy or process.turn or compat.in_backward():
         return run(inputs, *args, **kwargs)
-    reducers = (model.reducer for model in watched.models())
-    due = [x for x in reducers if isinstance(x, DdpReducer) and x.is_due]
-    if not (due or relay.alive):
+    models = watched.models()
+    due = [x for x in models if x.reducer.is_due]
+    if not (due or relay.alive or any(x.others_are_in_backward for x in models)):
         return run(inputs, *args, **kwargs)
 
     nodes = gradients.nodes_of(roots)
     leaves = gradients.leaves_of(nodes)
     calls = [call for node in nodes if (call := getattr(node, "call_in_turns", None))]
     del nodes
-    accumulates = kwargs["accumulate_grad"]
-    if calls and accumulates and creates_graph:
+    wish = Wish(kwargs["accumulate_grad"], None, creates_graph, retains_graph, set(), {})
+    _check(calls, inputs, wish)
+    try:
+        anchors = _tell_calls(calls, inputs, wish)
+        if not wish.accumulates:
+            return _with_found(run, inputs, anchors, wish.found, *args, **kwargs)
+        models = [x for x in models if x in due or any(x is call.model for call in calls)]
+        _prepare(calls, models, due, leaves)
+        result = run((*inputs, *anchors), *args, **kwargs)
+    finally:
+        for call in calls:
+            call.wish = None
+    _finish(calls, models, due)
+    return result
+
+
+def _check(calls: list[CallInTurns], inputs: Sequence[Any], wish: Wish) -> None:
+    if calls and wish.accumulates and wish.creates_graph:
         raise UnsupportedError(
             "a split call has no backward(create_graph=True); use torch.autograd.grad"
         )
-    found: dict[int, Tensor] = {}
+    for call in calls:
+        call.inner_outputs.check(inputs, call.model.line)
+    for model in watched.models() if wish.accumulates else ():
+        if model.others_are_in_backward and not any(call.model is model for call in calls):
+            model.others_are_in_backward = False
+            error = model.explained(UnsupportedError("this rank has skipped a batch", "INVALID"))
+            model.runtime.jobs.abort(error)
+            raise error
+
+
+def _tell_calls(calls: list[CallInTurns], inputs: Sequence[Any], wish: Wish) -> list[Tensor]:
+    """Returns the further inputs without which the pass would not run their nodes."""
     anchors = []
     for model in {call.model for call in calls}:
         own = {call for call in calls if call.model is model}
         weights = _named_weights(model, inputs) if inputs else None
         for call in own:
-            call.wish = Wish(accumulates, weights, creates_graph, retains_graph, own, found)
+            call.wish = wish._replace(weights=weights, unfinished=own)
             anchors += [call.anchor] if weights else []
-    try:
-        if not accumulates:
-            return _with_found(run, inputs, anchors, found, *args, **kwargs)
-        _prepare(calls, due, leaves)
-        result = run((*inputs, *anchors), *args, **kwargs)
-    finally:
-        for call in calls:
-            call.wish = None
-    for reducer in due:
-        reducer.end()
-    return result
+    return anchors
 
 
 def _named_weights(model: WatchedModel, inputs: Sequence[Any]) -> dict[int, Tensor]:
@@ -83,16 +101,42 @@ def _named_weights(model: WatchedModel, inputs: Sequence[Any]) -> dict[int, Tens
     return {i: p for i, p in enumerate(model.weights()) if id(p) in named}
 
 
-def _prepare(calls: list[CallInTurns], due: list[DdpReducer], leaves: dict[Node, Tensor]) -> None:
+def _prepare(
+    calls: list[CallInTurns],
+    models: list[WatchedModel],
+    due: list[WatchedModel],
+    leaves: dict[Node, Tensor],
+) -> None:
+    for model in models:
+        model.local_gradients.check()
     for call in calls:
         call.before_backward()
-    models = [x for x in watched.models() if x.reducer in due or any(x is y.model for y in calls)]
     for model in models:
         weights = model.weight_ids()
         outside = {node: leaf for node, leaf in leaves.items() if id(leaf) in weights}
         if outside and model.communicates:  # all ranks must reduce these in the same pass
             holding.release("a weight of the model in the loss")
         model.reducer.begin(outside)
+        # Each group decides for itself when it averages, and all must do so in one order.
+        if isinstance(model.reducer, DdpReducer) and model.has_several_groups:
+            model.reducer.may_overlap &= len(due) == 1 and not model.reducer.finds_unused
+
+
+def _finish(calls: list[CallInTurns], models: list[WatchedModel], due: list[WatchedModel]) -> None:
+    for model in models:
+        own = [call for call in calls if call.model is model]
+        if model in due:
+            model.reducer.end()
+        if model in due and not model.reducer.is_due:
+            model.local_gradients.end()
+        elif own and model not in due and not model.communicates:
+            model.local_gradients.after_backward(not all(call.sums_on_owner for call in own))
+
+
+def _before_step(optimizer: Any) -> None:
+    groups = getattr(optimizer, "param_groups", ())
+    for model in watched.models() if not holding.calls.is_busy else ():
+        model.local_gradients.before_step(id(p) for group in groups for p in group["params"])
 
 
 def _with_found(

@@ -25,12 +25,14 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._core.descriptions import describe_batch
 from seqsync.torch._internals import compat
 from seqsync.torch._models.separate.packing import pack
-from seqsync.torch._models.turns.in_call import contents, own_device
+from seqsync.torch._models.turns.in_call import contents, own_device, weight_access
 from seqsync.torch._models.turns.in_call.contents import Edit, Key
 from seqsync.torch._models.turns.in_call.reach import Reach, mutables_in
+from seqsync.torch._sharded.call import running
 from seqsync.torch._transport.group import Group
 
 _COPIED_ELEMENTS = 1 << 16  # larger tensors are constants, unless the first call changes them
+_COPIED_WEIGHT_BYTES = 1 << 31  # the first call may change the weights of a model up to this size
 
 View = dict[str, Any]  # contents, by path; where it has none, those at the call count
 Edits = dict[str, Edit]
@@ -67,13 +69,25 @@ class SavedState:
             elif isinstance(x, Tensor) and _is_copied(x, weights, True):
                 self._constants[path] = x
         reach.objects = {}  # some have a graph
+        self._add_weights(changing or set())
         self.objects = self._containers | self._opaque
         self._saved: View = {path: contents.read(x) for path, x in self.objects.items()}
         self._paths = {id(x): path for path, x in self._containers.items()}
         self._on_host = None  # copies of the constants, until a pass has shown that they are
         if changing is None:
             floats = {path: x for path, x in self._constants.items() if _may_be_statistic(x)}
-            self._on_host = {path: x.to("cpu", copy=True) for path, x in floats.items()}
+            if sum(x.nbytes for x in self._weights.values()) <= _COPIED_WEIGHT_BYTES:
+                floats |= self._weights
+            self._on_host = {path: x.detach().to("cpu", copy=True) for path, x in floats.items()}
+
+    def _add_weights(self, changing: set[str]) -> None:
+        """A call may update a momentum encoder, or normalize its weights."""
+        named = self._reach.weights
+        weight_access.watch(named.values())
+        self.weights = weight_access.WeightsAtCall(named)
+        self._weights: dict[str, Tensor] = {}  # that are constant so far
+        for path, p in self._reach.resting_weights().items():
+            (self._opaque if path in changing else self._weights)[path] = p
 
     # What the ranks send
 
@@ -160,13 +174,15 @@ class SavedState:
         opaque = self._opaque if with_opaque else {}
         view = {path: x for path, x in view.items() if with_opaque or path in self._containers}
         writes = {path: compat.write_count(x) for path, x in self._constants.items()}
+        writes |= {path: compat.write_count(p) for path, p in self._weights.items()}
         present = self._changed(opaque)
         self._load(view, present)
         end: View = {}
         edits: Edits = {}
         try:
-            yield end, edits
-            self._check_constants(writes, present)
+            with weight_access.following(self._weights.values()) as data_writes:
+                yield end, edits
+            self._check_constants(writes, data_writes, present)
         finally:
             opaque = self._opaque if with_opaque else {}
             end |= self._changed(opaque)
@@ -181,6 +197,7 @@ class SavedState:
         """Gives the script's tensors and generators their values at the `end` of its own pass."""
         for path, x in self._opaque.items():
             contents.write(x, end[path])
+        self.weights.begin(excluded=self._opaque)
 
     def _changed(self, opaque: dict[str, Any]) -> View:
         view = {path: contents.read(x) for path, x in opaque.items()}
@@ -221,28 +238,46 @@ class SavedState:
         assert isinstance(edit, dict)
         return {key: x for key, x in edit.items() if key not in lasting}
 
-    # Large tensors
+    # Weights and large tensors
 
     def changing(self) -> set[str]:
-        """Returns the paths of the large tensors that are copied."""
+        """Returns the paths of the weights and large tensors that are copied."""
         tensors = {path: x for path, x in self._opaque.items() if isinstance(x, Tensor)}
-        return {path for path, x in tensors.items() if x.numel() > _COPIED_ELEMENTS}
+        return {
+            path
+            for path, x in tensors.items()
+            if x.numel() > _COPIED_ELEMENTS or isinstance(x, nn.Parameter)
+        }
 
-    def _check_constants(self, writes: dict[str, int], present: View) -> None:
-        """A write through `.data`, as to a codebook, shows only in the values."""
+    def _check_constants(
+        self, writes: dict[str, int], data_writes: weight_access.DataWrites, present: View
+    ) -> None:
+        """Starts to copy those that a pass has changed, if it has their earlier values."""
         on_host, self._on_host = self._on_host or {}, None
-        for path, values in on_host.items():
-            x = self._constants[path]
-            if compat.write_count(x) != writes[path] or not _are_equal(x.cpu(), values):
-                self._opaque[path] = self.objects[path] = self._constants.pop(path)
-                self._saved[path] = present[path] = values.to(x.device)
-        for path, x in self._constants.items():
-            if compat.write_count(x) != writes[path]:
-                raise UnsupportedError(
-                    f"the model has changed {_shown(path)} in place, which has over "
-                    f"{_COPIED_ELEMENTS} elements and was constant so far, so that change cannot "
-                    "be undone on the ranks that have another batch; assign a new tensor instead"
-                )
+        for tensors in (self._constants, self._weights):
+            for path, x in list(tensors.items()):
+                is_written = compat.write_count(x) != writes[path] or data_writes.has_written(x)
+                if path in on_host and tensors is self._constants:  # `.data` of a codebook
+                    is_written |= not _are_equal(x.cpu(), on_host[path])
+                if is_written and path not in on_host:
+                    raise _cannot_undo(path, is_weight=tensors is self._weights)
+                if is_written:
+                    self._opaque[path] = self.objects[path] = tensors.pop(path)
+                    self._saved[path] = present[path] = on_host[path].to(x.device)
+
+
+def _cannot_undo(path: str, is_weight: bool) -> UnsupportedError:
+    if is_weight:
+        return UnsupportedError(
+            f"a pass of the call at {running.call_line} has changed the weight {_shown(path)}, and "
+            "would do so once for each batch of the group; change it before the call or after "
+            "backward()"
+        )
+    return UnsupportedError(
+        f"the model has changed {_shown(path)} in place, which has over {_COPIED_ELEMENTS} "
+        "elements and was constant so far, so that change cannot be undone on the ranks that have "
+        "another batch; assign a new tensor instead"
+    )
 
 
 def _shown(path: str) -> str:

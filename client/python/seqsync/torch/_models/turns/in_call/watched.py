@@ -12,14 +12,16 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import experts, owners, replicas
+from seqsync.torch._core.handshakes import Intent
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.turns.adapter import TurnAdapter, adapters_for
 from seqsync.torch._models.turns.in_call.hold_times import HoldTimes
+from seqsync.torch._models.turns.in_call.local_gradients import LocalGradients
 from seqsync.torch._models.turns.in_call.reducers import Reducer
 
-_MEETING_VALUES = 4  # all meetings have as many, so that ranks at different ones can tell
+_MEETING_VALUES = 5  # all meetings have as many, so that ranks at different ones can tell
 _ABSENCES = "TIMEOUT", "WORKER_LOST", "INVALID"
 
 _models: weakref.WeakValueDictionary[int, WatchedModel] = weakref.WeakValueDictionary()
@@ -76,6 +78,8 @@ class WatchedModel:
         self.obstacles: dict[nn.Module, str] = {}  # that a call of the module has shown
         self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
         self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`
+        self.local_gradients = LocalGradients(self.weights, run.report)
+        self.others_are_in_backward = False  # and wait for that of this rank
         self._other_weights = WeakIdKeyDictionary()  # that its turns have trained
         self._calls = 0
         self._has_waited = False  # the script has needed the other ranks, in this step
@@ -101,6 +105,10 @@ class WatchedModel:
         if self.reducer.communicates or experts.layers_of(self.module):
             return True
         return owners.has_sharded_weights(self.module)
+
+    @property
+    def has_several_groups(self) -> bool:
+        return self.adapter is not None and self.runtime.group.size < self.runtime.everyone.size
 
     def is_on(self) -> bool:
         """Returns False if the script splits the model in its own way, or wants no split."""
@@ -149,6 +157,11 @@ class WatchedModel:
         gathered = {key for entry in compat.fsdp_parameters(self.module) for key in entry.ids}
         return gathered.union(map(id, self.weights()))
 
+    def needs_own_gradients(self) -> bool:
+        """Returns whether the script may use those of the next call before their average."""
+        is_averaged = self.communicates or self.reducer.will_average()
+        return self.local_gradients.must_be_own and not is_averaged
+
     # Relay or replay
 
     def expects_wait(self) -> bool:
@@ -171,9 +184,8 @@ class WatchedModel:
             return
         self._has_reported_replay = True
         size = self.runtime.group.size
-        repeated = (
-            size - 1
-        ) / size  # of a forward pass; a step has three, or with checkpoints four
+        # This is a share of a forward pass. A step costs three, or with checkpoints four.
+        repeated = (size - 1) / size
         self.run.report(
             f"repeats {size - 1} of {size} forward passes of {type(self.module).__name__}, which "
             f"adds {repeated / 4:.0%} to {repeated / 3:.0%} to its FLOPs, since {reason}"
@@ -182,21 +194,31 @@ class WatchedModel:
     # Meetings
 
     def have_all_come(self) -> bool:
-        """Returns False if the others have gone on to a collective, so that this rank is alone."""
-        assert self.adapter
+        """Returns False if others have gone on to a collective or to their backward pass."""
         if self._in_step:  # it cannot be alone
             return True
         begun = compat.collectives_begun()
-        if self._alone_since != begun:
-            self._alone_since = None
-            try:
-                self.runtime.jobs.reopen_if_closed()
-                if self.adapter.reads.have_all_come():
-                    return True
-            except Error as error:
-                raise self._explained(error) from None
-            self._alone_since = begun
-        return False
+        if self._alone_since == begun:
+            return False
+        intents = self._intents_of_all(Intent.CALL)
+        self._alone_since = begun if Intent.AWAY in intents else None
+        self.others_are_in_backward = Intent.CONTINUE in intents
+        return not intents & {Intent.AWAY, Intent.CONTINUE}
+
+    def meet_for_backward(self, number: int) -> None:
+        """Another rank may make further calls first, which then run whole. Collective."""
+        while not self._in_step and Intent.CALL in self._intents_of_all(Intent.CONTINUE):
+            pass  # each handshake has its deadline
+        self.others_are_in_backward = False
+        self.meet(Meeting.BACKWARD, number)
+
+    def _intents_of_all(self, intent: Intent) -> set[Intent]:
+        assert self.adapter
+        try:
+            self.runtime.jobs.reopen_if_closed()
+            return self.adapter.reads.intents_of_all(intent)
+        except Error as error:
+            raise self.explained(error) from None
 
     def meet(self, reason: Meeting, number: int, *values: int) -> list[list[int]]:
         """Returns the `values` of the ranks that run in step with this one. Collective."""
@@ -207,9 +229,9 @@ class WatchedModel:
             ranks = runtime.everyone if self._in_step else runtime.group
             rows = ranks.numbers(reason, number, self._calls, *padded)
         except Error as error:
-            raise self._explained(error) from None
+            raise self.explained(error) from None
         if len({tuple(row[:2]) for row in rows}) > 1:
-            raise self._explained(UnsupportedError("the ranks are at different lines", "INVALID"))
+            raise self.explained(UnsupportedError("the ranks are at different lines", "INVALID"))
         self._calls = max(row[2] for row in rows)  # they may differ after an error
         return [row[3:] for row in rows]
 
@@ -226,7 +248,7 @@ class WatchedModel:
         first = self.runtime.everyone.rank // size * size if self._in_step else 0
         return rows[first : first + size]
 
-    def _explained(self, error: Error) -> Error:
+    def explained(self, error: Error) -> Error:
         if error.code not in _ABSENCES:
             return error
         return type(error)(
