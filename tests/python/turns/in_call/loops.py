@@ -473,6 +473,26 @@ def teacher_and_average(job):
     job.train(model, loss_of)
 
 
+@expecting(whole=True)
+def reference_in_an_engine(job):
+    """It has no optimizer, although its weights are not frozen."""
+    import deepspeed
+
+    model = job.wrap()
+    stage = 3 if job.wrapper == "ZeRO-3" else 0
+    config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": stage}}
+    torch.manual_seed(7)
+    reference = deepspeed.initialize(model=Net().eval(), config=config)[0]
+
+    def loss_of(x, _):
+        y = model(x)
+        with torch.no_grad():
+            target = reference(x)
+        return error(y, target)
+
+    job.train(model, loss_of)
+
+
 def llama():
     from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -494,6 +514,7 @@ def language_model(job):
             mask = torch.arange(ids.shape[1], device=x.device) < lengths
             return model(input_ids=ids, attention_mask=mask, labels=ids.where(mask, -100)).loss
         output = model(input_ids=ids, output_hidden_states=step == 2)
+        assert not os.environ.get("SEQSYNC_SPLIT") or type(output.logits) is not torch.Tensor
         loss = F.cross_entropy(output.logits[:, :-1].flatten(0, 1), ids[:, 1:].flatten())
         job.log.append((output.logits.argmax(-1) == ids).float().mean().item())
         return loss + output.hidden_states[1].square().mean() if step == 2 else loss
@@ -559,4 +580,6 @@ FOR_FSDP = (
     collective_between_the_layers,
 )
 FOR_ZERO_2 = weights_outside_the_call, head_in_the_loss, backward_without_the_engine
+FOR_ZERO_2 += (reference_in_an_engine,)
 FOR_ZERO_3 = checkpoints, several_calls, zero_grad_and_accumulation, skipping_a_nan, language_model
+FOR_ZERO_3 += (reference_in_an_engine,)

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import SplitCall, agreed, running, trusted
 from seqsync.torch._sharded.logits import head
 from seqsync.torch._sharded.lone_reads.reads import Reads, share
@@ -182,7 +183,8 @@ def register_hook(op: Op) -> object:
     # unless the gradient of another output, such as the loss, also passes there.
     only_scales = home == "deepspeed.runtime.utils"
     is_only_user = x.head and x.has_own_head and not x.misses_gradient
-    if only_waits or (only_scales and is_only_user):
+    # In a turn inside the model's call, the loss has been scaled, and the hook leaves it at that.
+    if only_waits or (only_scales and (is_only_user or operand_log.active.log)):
         handles = [entry.register_hook(hook) for entry in entries(source_of(x))]
         return handles[0]
     return _add_hook(x, hook)

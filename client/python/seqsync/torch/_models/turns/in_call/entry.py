@@ -97,7 +97,7 @@ def _watch_wrapper(layer: nn.Module, model: WatchedModel) -> None:
         vars(layer)[_MARK] = model
         wrap.wrap(layer, enter_ddp)
     elif wrappers.is_engine(layer):  # its own `forward` prepares ZeRO for each pass
-        if is_trainable(layer):
+        if layer.basic_optimizer is not None:  # a teacher's has none
             model.reducer = reducers.DeepSpeedReducer(layer)
         _add_entry(layer, model)
         wrap.wrap(layer, enter_forward)
@@ -182,7 +182,7 @@ def _warn_if_recomputed(module: nn.Module) -> None:
 def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wrapping:
     model: WatchedModel = vars(called)[_MARK]
     module = wrappers.unwrap(called)
-    if holding.calls.waiting and model.communicates:  # a release amid its collectives is too late
+    if holding.calls.waiting and model.gathers:  # a release amid its collectives is too late
         holding.release("another call")
     if not _may_train(model, args, kwargs):
         return (yield from _run_whole(args, kwargs))

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.descriptions import describe_batch
@@ -36,6 +37,8 @@ _COPIED_WEIGHT_BYTES = 1 << 31  # the first call may change the weights of a mod
 
 View = dict[str, Any]  # contents, by path; where it has none, those at the call count
 Edits = dict[str, Edit]
+
+_described = WeakIdKeyDictionary()  # the stamp and the description of each large constant
 
 
 class Lent(NamedTuple):
@@ -104,8 +107,7 @@ class SavedState:
             path: own_device.hidden_in(values, device) for path, values in reach.scalars.items()
         }
         digests: dict[Any, object] = {path: repr(values) for path, values in scalars.items()}
-        texts = describe_batch({str(i): x for i, x in enumerate(reach.data.values())})
-        digests.update(zip(reach.data, texts.values(), strict=True))
+        digests.update(self._descriptions())
         digests.update({path: _digest(state) for path, state in generators.items()})
         differing = _differing(group, digests).union(with_graph)
 
@@ -118,6 +120,22 @@ class SavedState:
         generators = {path: state for path, state in generators.items() if path in differing}
         self._let_go_of(with_graph)
         return Lent(values, keys, generators, with_graph)
+
+    def _descriptions(self) -> dict[tuple[str, Any], str]:
+        """A large constant, such as a table of positions, is read only after a counted write."""
+        constants = {id(x) for x in self._constants.values()}
+        found = {}
+        for place, x in self._reach.data.items():
+            stamp, text = _described.get(x, (None, "")) if id(x) in constants else (None, "")
+            if text and stamp == _stamp(x):
+                found[place] = text
+        new = {place: x for place, x in self._reach.data.items() if place not in found}
+        texts = describe_batch({str(i): x for i, x in enumerate(new.values())})
+        for (place, x), text in zip(new.items(), texts.values(), strict=True):
+            found[place] = text
+            if id(x) in constants:
+                _described[x] = _stamp(x), text
+        return found
 
     def _let_go_of(self, with_graph: list[tuple[str, Any]]) -> None:
         """Each graph would keep the call that has made it, and so all calls before that one."""
@@ -278,6 +296,10 @@ def _cannot_undo(path: str, is_weight: bool) -> UnsupportedError:
         "elements and was constant so far, so that change cannot be undone on the ranks that have "
         "another batch; assign a new tensor instead"
     )
+
+
+def _stamp(x: Tensor) -> tuple[int, int]:
+    return compat.write_count(x), x.data_ptr()
 
 
 def _shown(path: str) -> str:

@@ -102,9 +102,12 @@ class WatchedModel:
     @property
     def communicates(self) -> bool:
         """Whether its passes have collectives of all ranks, which all must then run in step."""
-        if self.reducer.communicates or experts.layers_of(self.module):
-            return True
-        return owners.has_sharded_weights(self.module)
+        return self.reducer.communicates or self.gathers
+
+    @property
+    def gathers(self) -> bool:
+        """Whether its forward pass has such collectives."""
+        return bool(experts.layers_of(self.module)) or owners.has_sharded_weights(self.module)
 
     @property
     def has_several_groups(self) -> bool:
