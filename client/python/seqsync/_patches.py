@@ -20,6 +20,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import BuiltinMethodType, FrameType, FunctionType, MethodType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
+from seqsync.errors import UnsupportedError
+
 if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
 
@@ -50,6 +52,21 @@ def patched(target: object, name: str, value: object) -> Iterator[None]:
             delattr(target, name)
         else:
             del vars(target)[name]
+
+
+def _replaced(target: object, name: str, value: object) -> Patch:
+    """Like `patched`, for a name of a framework. If that has gone, the patch would do nothing."""
+    _check_exists(target, name)
+    return patched(target, name, value)
+
+
+def _check_exists(target: object, name: str) -> None:
+    if not hasattr(target, name):
+        kind = target if isinstance(target, type) else type(target)
+        raise UnsupportedError(
+            f"{kind.__module__}.{kind.__name__} has no {name}, which seqsync must replace; upgrade "
+            "seqsync, or install an earlier version of that library"
+        )
 
 
 def _set_own(target: object, name: str, value: object) -> None:
@@ -438,6 +455,12 @@ def before_optimizer_step(notice: Callable[[object], None]) -> None:
     register(lambda optimizer, *_: notice(optimizer))
 
 
+def after_optimizer_step(notice: Callable[[], None]) -> None:
+    """Likewise afterwards. Lightning's training step runs inside that of its optimizer."""
+    register = sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook
+    register(lambda *_: notice())
+
+
 def collective_operators(operators: Iterable[Any], notice: Callable[[], None]) -> object:
     """Calls `notice` before each of these operators of c10d, while the returned library lives.
 
@@ -483,6 +506,7 @@ def framework_methods(cls: type, wrappers: Mapping[str, Function]) -> None:
     Each wrapper gets the original method and its arguments.
     """
     for name, wrapper in wrappers.items():
+        _check_exists(cls, name)
         setattr(cls, name, _around(getattr(cls, name), wrapper))
 
 
@@ -514,48 +538,62 @@ def eager_attention(modeling: ModuleType, function: Function) -> Patch:
 
 def skip_first_batches(function: Function) -> None:
     """Replaces the function with which Trainer resumes, since it builds a loader for processes."""
+    _check_exists(sys.modules["transformers.trainer"], "skip_first_batches")
     vars(sys.modules["transformers.trainer"])["skip_first_batches"] = function
 
 
-def trainer_methods(module: ModuleType, before_use: Callable[[Any], None]) -> None:
+def trainer_methods(module: ModuleType, before_use: Callable[[Any], Any]) -> None:
     """Calls `before_use` whenever a Trainer is about to run or to build a data loader.
 
     Callbacks run only after the loaders are built. The methods of subclasses and their mixins are
     wrapped too, since they may call those of Trainer late or never.
+
+    `before_use` may return a function for the block around a step. TRL's trainers score pairs with
+    their reference model before they train, and each such batch counts as a step.
     """
     trainer_class = module.Trainer
     loaders = "get_train_dataloader", "get_eval_dataloader", "get_test_dataloader"
+    steps = "compute_ref_log_probs", "compute_reference_log_probs"
     wrappers: weakref.WeakSet[Function] = weakref.WeakSet()
 
-    def wrap(method: Function) -> Function:
+    def wrap(method: Function, is_step: bool) -> Function:
         @functools.wraps(method)
         def wrapper(self: object, *args: Any, **kwargs: Any) -> Any:
             # A mixin may serve other classes, and a subclass may not be initialized yet.
-            if isinstance(self, trainer_class) and hasattr(self, "accelerator"):
-                before_use(self)
-            return method(self, *args, **kwargs)
+            is_ready = isinstance(self, trainer_class) and hasattr(self, "accelerator")
+            block = before_use(self) if is_ready else None
+            with block() if block and is_step else contextlib.nullcontext():
+                return method(self, *args, **kwargs)
 
         wrappers.add(wrapper)
         return wrapper
 
     def wrap_methods(cls: type) -> None:
         for base in cls.__mro__:
-            for name in ("train", "evaluate", "predict", *loaders):
+            for name in ("train", "evaluate", "predict", *loaders, *steps):
                 method = vars(base).get(name)
                 if inspect.isfunction(method) and method not in wrappers:
-                    setattr(base, name, wrap(method))
+                    setattr(base, name, wrap(method, name in steps))
 
     def initialize_subclass(cls: Any, /, **kwargs: Any) -> None:
         super(trainer_class, cls).__init_subclass__(**kwargs)
         wrap_methods(cls)
 
-    wrap_methods(trainer_class)
+    pending = [trainer_class]
+    while pending:  # a subclass may have been imported before seqsync
+        wrap_methods(cls := pending.pop())
+        pending += cls.__subclasses__()
     trainer_class.__init_subclass__ = classmethod(initialize_subclass)
 
 
 def trainer_attribute(trainer: object, name: str, value: object) -> Patch:
-    """Replaces a method of one trainer whose result must be that for the batch's own rank."""
-    return patched(trainer, name, value)
+    """Replaces `compute_loss` or an option of one trainer, whose metrics must wait for backward."""
+    return _replaced(trainer, name, value)
+
+
+def accelerator_padding(accelerator: object, pad: Function) -> Patch:
+    """Replaces the method with which Trainer would copy all logits into a longer tensor."""
+    return _replaced(accelerator, "pad_across_processes", pad)
 
 
 # DeepSpeed
@@ -565,10 +603,15 @@ def trainer_attribute(trainer: object, name: str, value: object) -> Patch:
 def deepspeed_boundary(engine: object) -> Iterator[None]:
     """Has an engine accumulate, and not count that. It has no `no_sync` for ZeRO-2 and ZeRO-3."""
     with (
-        patched(engine, "is_gradient_accumulation_boundary", lambda: False),
-        patched(engine, "step", lambda *_, **__: None),
+        _replaced(engine, "is_gradient_accumulation_boundary", lambda: False),
+        _replaced(engine, "step", lambda *_, **__: None),
     ):
         yield
+
+
+def deepspeed_reduction(engine: object, reduces: bool) -> Patch:
+    """Leaves the reduction after the last turn to the script's own `engine.backward`."""
+    return _replaced(engine, "enable_backward_allreduce", reduces)
 
 
 def deepspeed_accumulation(optimizer: Any) -> Patch:
@@ -577,7 +620,7 @@ def deepspeed_accumulation(optimizer: Any) -> Patch:
     With offloading, DeepSpeed 0.16 would otherwise keep only the gradients of the last one.
     """
     steps = max(optimizer.gradient_accumulation_steps, 2)
-    return patched(optimizer, "gradient_accumulation_steps", steps)
+    return _replaced(optimizer, "gradient_accumulation_steps", steps)
 
 
 def zero_grad(optimizer: Any, notice: Callable[[], None]) -> None:
@@ -588,6 +631,7 @@ def zero_grad(optimizer: Any, notice: Callable[[], None]) -> None:
 def deepspeed_timers(engine: Any) -> None:
     """Turns off an engine's timers of the backward pass, which cannot be nested."""
     for name in ("backward_timers", "backward_inner_timers", "backward_reduce_timers"):
+        _check_exists(engine.engine_timers, name)
         setattr(engine.engine_timers, name, [])
 
 

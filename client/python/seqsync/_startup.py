@@ -92,25 +92,25 @@ def _in_groups(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Cal
     return before_use
 
 
-def _in_turns(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Callable[[Any], None]:
+def _in_turns(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Callable[[Any], Any]:
     """Likewise under SEQSYNC_SPLIT, which also watches the frameworks for other scripts."""
     from seqsync.integrations.split.session import SplitRun
     from seqsync.integrations.split.wrappers import Wrappers
 
     session = SplitRun(value, on_use)
 
-    def before_step(_: object) -> None:
+    def after_step() -> None:
         tree.set(Flag.USED)  # or else the session says why not
-        session.before_step()
+        session.after_step()
 
-    def before_use(trainer: Any) -> None:
+    def before_use(trainer: Any) -> Callable[[], _patches.Patch]:
         from seqsync.integrations.split.trainer import attach
 
-        attach(session, trainer)
+        return attach(session, trainer)
 
     Wrappers(session).install()
     _patches.after_import(
-        "torch.optim.optimizer", lambda _: _patches.before_optimizer_step(before_step)
+        "torch.optim.optimizer", lambda _: _patches.after_optimizer_step(after_step)
     )
     return before_use
 

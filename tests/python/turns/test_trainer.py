@@ -1,4 +1,4 @@
-"""Trainers of transformers and TRL have the same run with SEQSYNC_SPLIT as without it."""
+"""Trainers of transformers have the same run with SEQSYNC_SPLIT as without it."""
 
 import copy
 import functools
@@ -7,18 +7,16 @@ import os
 import warnings
 
 import pytest
-import torch.distributed as dist
+import torch
+import torch.nn.functional as F
 import transformers
 from test_integrations import (
-    LENGTHS,
     SGD,
     Sample,
     accuracy,
     assert_same,
-    lora,
     padded,
     samples,
-    trl_parts,
     weights,
 )
 from test_zero_3 import configuration, gathered
@@ -34,17 +32,19 @@ pytestmark = pytest.mark.slow
 EVALUATING = {"eval_strategy": "steps", "eval_steps": 2, "per_device_eval_batch_size": 2}
 
 
-def trained(trainer, **options):
+def trained(trainer, models=None, **options):
+    """`models` must have had split calls. By default these are all that the trainer has."""
     start = weights(trainer.model)
     trainer.train(**options)
-    for model in (trainer.model, getattr(trainer, "ref_model", None)):
+    names = "model", "ref_model", "teacher_model"
+    for model in models or [getattr(trainer, name, None) for name in names]:
         if model is not None and "SEQSYNC_SPLIT" in os.environ:
             assert seqsync.torch.explain(model).split_calls > 0
     with gathered(trainer.model) if trainer.is_deepspeed_enabled else warnings.catch_warnings():
         return trainer.state.log_history, weights(trainer.model) - start
 
 
-def _compare(cases, folder):
+def compare(cases, folder):
     expected = cases(folder)
     lines = set_variable(2)
     warnings.simplefilter("error", seqsync.SeqsyncWarning)
@@ -78,72 +78,87 @@ def with_trainer(folder):
 @pytest.mark.oldest
 def test_trainer(launch, tmp_path):
     importlib.import_module("transformers.trainer")
-    (line,) = launch(_compare, with_trainer, tmp_path)[0]
-    assert "splits LlamaForCausalLM over groups of 2 ranks; each step of Trainer" in line
+    (line,) = launch(compare, with_trainer, tmp_path)[0]
+    assert line.endswith("splits LlamaForCausalLM over groups of 2 ranks")
 
 
-def with_count_of_tokens(folder):
-    class Trainer(transformers.Trainer):
-        def compute_loss(self, model, inputs, **options):
-            """Counts as axolotl 0.19 does."""
-            count = (inputs["labels"] != -100).sum()
-            dist.all_reduce(count)
-            before = getattr(self.state, "tokens", {"trainable": 0})
-            self.state.tokens = {"trainable": before["trainable"] + count}
-            return super().compute_loss(model, inputs, **options)
-
-        compute_loss.__module__ = "axolotl.core.trainers.base"
-
-        def log(self, logs, *args):
-            super().log(logs | {"tokens": int(self.state.tokens["trainable"])}, *args)
-
-    arguments = transformers.TrainingArguments(folder, **SGD | {"max_steps": 2})
-    return {"axolotl": trained(Trainer(tiny(), arguments, padded, samples()))}
+def with_dynamic_rope(folder):
+    """The longer batch of one rank must not leave its frequencies to the other."""
+    rope = {"rope_type": "dynamic", "factor": 4.0, "rope_theta": 1e4}
+    name = "rope_parameters" if has("transformers", "5.0") else "rope_scaling"
+    model = tiny(max_position_embeddings=16, **{name: rope})
+    arguments = transformers.TrainingArguments(folder, **SGD)
+    return {"RoPE": trained(transformers.Trainer(model, arguments, padded, samples()))}
 
 
-def test_axolotl_counts_each_token_once(launch, tmp_path):
+def with_teachers(folder):
+    class Distilling(transformers.Trainer):
+        def compute_loss(self, model, inputs, **_):
+            with torch.no_grad():
+                target = sum(x(**inputs).logits.softmax(-1) for x in self.committee)
+            logits = model(**inputs).logits
+            return F.cross_entropy(logits.flatten(0, 1), target.flatten(0, 1) / 2)
+
+    arguments = transformers.TrainingArguments(folder, **SGD)
+    trainer = Distilling(tiny(), arguments, padded, samples())
+    trainer.committee = [tiny(initializer_range=x).eval() for x in (0.05, 0.1)]
+    return {"teachers": trained(trainer, models=[trainer.model, *trainer.committee])}
+
+
+def with_uneven_evaluation(folder):
+    """Trainer pads the logits of the ranks to one length before it reduces them."""
+    kinds = []
+
+    def argmax(logits, labels):
+        kinds.append(type(logits))
+        return logits.argmax(-1)
+
+    def metrics(prediction):
+        return {"tokens": int(prediction.predictions.sum())}
+
+    options = SGD | EVALUATING | {"per_device_eval_batch_size": 1, "max_steps": 2}
+    trainer = transformers.Trainer(
+        tiny(vocab_size=8192), transformers.TrainingArguments(folder, **options), padded, samples(),
+        samples()[:5], compute_metrics=metrics, preprocess_logits_for_metrics=argmax,
+    )  # fmt: skip
+    results = trained(trainer)
+    assert "SEQSYNC_SPLIT" not in os.environ or torch.Tensor not in kinds  # they are deferred
+    return {"evaluation": results}
+
+
+def with_rare_calls(folder):
+    return with_dynamic_rope(folder) | with_teachers(folder) | with_uneven_evaluation(folder)
+
+
+@pytest.mark.oldest
+@pytest.mark.thorough
+def test_state_teachers_and_evaluation(launch, tmp_path):
     importlib.import_module("transformers.trainer")
-    launch(_compare, with_count_of_tokens, tmp_path)
+    launch(compare, with_rare_calls, tmp_path)
 
 
-def with_trl(folder):
-    import trl
+def _with_teacher_in_a_closure(folder):
+    teacher = tiny(initializer_range=0.05).eval()
 
-    tokenizer, dataset = trl_parts()
-    common = SGD | EVALUATING | {"max_steps": 2, "ddp_find_unused_parameters": False}
-    texts = dataset(text=LENGTHS)
-    sft = trl.SFTTrainer(
-        tiny(), trl.SFTConfig(folder, **common), train_dataset=texts, eval_dataset=texts,
-        processing_class=tokenizer, peft_config=lora(),
-    )  # fmt: skip
-    results = {"SFT": trained(sft)}
-    pairs = dataset(prompt=LENGTHS[:12], chosen=LENGTHS[1:], rejected=LENGTHS[:0:-1])
-    dpo = trl.DPOTrainer(
-        tiny(), tiny(initializer_range=0.05), trl.DPOConfig(folder, **common), train_dataset=pairs,
-        eval_dataset=pairs, processing_class=tokenizer,
-    )  # fmt: skip
-    results["DPO"] = trained(dpo)
-    sizes = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "max_steps": 2}
-    sizes |= {"num_generations": 4, "max_completion_length": 20, "scale_rewards": "batch"}
-    grpo = trl.GRPOTrainer(
-        tiny(), lambda completion_ids, **_: [float(sum(ids)) for ids in completion_ids],
-        trl.GRPOConfig(folder, **SGD | sizes), train_dataset=dataset(prompt=LENGTHS),
-        processing_class=tokenizer,
-    )  # fmt: skip
-    results["GRPO"] = trained(grpo)
-    # TRL averages its other metrics over each turn's tokens, and not over those of all ranks.
-    exact = "loss", "eval_loss", "grad_norm", "learning_rate", "num_tokens", "reward"
-    return {
-        name: ([{key: log[key] for key in exact if key in log} for log in logs], change)
-        for name, (logs, change) in results.items()
-    }
+    class Distilling(transformers.Trainer):
+        def compute_loss(self, model, inputs, **_):
+            with torch.no_grad():
+                target = teacher(**inputs).logits
+            return (model(**inputs).logits - target).square().mean()
+
+    set_variable(2)
+    arguments = transformers.TrainingArguments(folder, **SGD)
+    rows = [{"input_ids": x} for x in torch.randint(3, 90, (6, 70))]
+    with pytest.warns(seqsync.SeqsyncWarning, match="once, since it is no attribute") as caught:
+        Distilling(tiny(), arguments, padded, rows).train()
+    assert sum(x.category is seqsync.SeqsyncWarning for x in caught) == 1
+    assert seqsync.torch.explain(teacher).split_calls == 2 * 2
 
 
 @pytest.mark.thorough
-def test_trl(launch, tmp_path):
-    for kind in ("sft", "dpo", "grpo"):
-        importlib.import_module(f"trl.trainer.{kind}_trainer")
-    launch(_compare, with_trl, tmp_path)
+def test_a_teacher_that_the_trainer_does_not_have_runs_whole_once(launch, tmp_path):
+    importlib.import_module("transformers.trainer")
+    launch(_with_teacher_in_a_closure, tmp_path)
 
 
 initial_model = functools.cache(tiny)  # after a run, transformers would build it under zero.Init
@@ -161,4 +176,4 @@ def with_zero_3(folder):
 @pytest.mark.xdist_group("frameworks")
 def test_trainer_with_zero_3(launch, with_deepspeed, tmp_path):
     importlib.import_module("transformers.trainer")
-    launch(_compare, with_zero_3, tmp_path)
+    launch(compare, with_zero_3, tmp_path)

@@ -6,30 +6,13 @@ one process of plain data parallelism.
 """
 
 import functools
-import re
 from collections.abc import Callable
 from typing import Any
 
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error
+from seqsync.integrations.versions import require
 
-OLDEST = {"accelerate": "1.10", "lightning": "2.5", "trl": "0.24"}
-
-
-def _major_and_minor(version: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", version)[:2]]
-
-
-def require(library: str, oldest: str | None = None) -> None:
-    """Refuses a version that is older than the oldest tested one."""
-    import importlib.metadata  # only now, since every process loads this file under SEQSYNC_SPLIT
-
-    installed = importlib.metadata.version(library)
-    oldest = oldest or OLDEST[library]
-    if _major_and_minor(installed) < _major_and_minor(oldest):
-        raise UnsupportedError(
-            f"seqsync needs {library} {oldest} or later, but {installed} is installed; run "
-            f"pip install '{library}>={oldest}'"
-        )
+__all__ = ["group_size", "require", "wrap_method"]
 
 
 def group_size(variable: str, value: str, processes: int) -> int:

@@ -45,7 +45,7 @@ def _setting_of(variable: str) -> str:
 
 
 @contextlib.contextmanager
-def _wrapping_generate(trainer: Any, wrapper: Callable[..., object]) -> Iterator[None]:
+def wrapping_generate(trainer: Any, wrapper: Callable[..., object]) -> Iterator[None]:
     """Replaces `generate` only during a step, since a callback may call it on one rank."""
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
     attributes = vars(model)
@@ -69,7 +69,7 @@ def _split_generate(
 def _with_split_generate(method: Callable[..., Any], trainer: Any, always: bool) -> Any:
     @functools.wraps(method)
     def step(*args: Any, **kwargs: Any) -> Any:
-        with _wrapping_generate(trainer, functools.partial(_rollout, always)):
+        with wrapping_generate(trainer, functools.partial(_rollout, always)):
             return method(*args, **kwargs)
 
     return step
@@ -146,7 +146,7 @@ class Predictions:
 
     def splitting(self) -> contextlib.AbstractContextManager[None]:
         """Surrounds a step that is split."""
-        return _wrapping_generate(self._trainer, _split_generate)
+        return wrapping_generate(self._trainer, _split_generate)
 
     def _prompt_tokens(self, inputs: Any) -> int:
         name = getattr(self._trainer.model, "main_input_name", "input_ids")

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import sys
-from collections.abc import Iterator
 from typing import Any
 
 from torch import Tensor
@@ -16,28 +14,6 @@ import seqsync.torch
 def bases_of(trainer: object) -> list[type]:
     """Returns the classes of TRL from which `trainer` descends."""
     return [base for base in type(trainer).__mro__ if base.__module__.startswith("trl.")]
-
-
-class Counters:
-    """Lets TRL count the turns of one batch as one step."""
-
-    def __init__(self, trainer: object, turns: int) -> None:
-        self._attributes = vars(trainer) if bases_of(trainer) else {}
-        self._turns = turns
-        self._step = self._attributes.get("_step")
-        self._tokens = self._attributes.get("_total_train_tokens")
-
-    @contextlib.contextmanager
-    def in_turn(self, is_last: bool) -> Iterator[None]:
-        attributes = self._attributes
-        if self._step is not None:  # which tells GRPO when to generate
-            attributes["_step"] = self._step
-        yield
-        if is_last and self._tokens is not None:  # every rank has added each batch of its group
-            added = attributes["_total_train_tokens"] - self._tokens
-            attributes["_total_train_tokens"] = self._tokens + added // self._turns
-            if added:
-                attributes["_metrics"]["train"]["num_tokens"] = [attributes["_total_train_tokens"]]
 
 
 @functools.cache

@@ -144,6 +144,12 @@ def test_a_replay_has_the_masks_of_a_relay(launch):
     launch(_with_attention_dropout)
 
 
+def test_a_line_that_only_reads_the_weights_causes_one_replay(launch):
+    lines, runs = launch(compare, 2, cases("DDP", weights.average_updated_after_the_call))[0]
+    ((split, _, _),) = runs
+    assert len(lines) == 1 and split["passes"] == 2 * 3 + 1
+
+
 def _slow_loss():
     def loop(job):
         model = job.wrap()

@@ -119,6 +119,20 @@ def average_swapped_in(job):
     job.train(model, loss_of, steps=5)
 
 
+def average_updated_after_the_call(job):
+    """As ema_pytorch does under Lightning."""
+    model = job.wrap()
+    job.watch(average := copy.deepcopy(job.nets[0]))
+
+    def loss_of(x, _):
+        loss = error(model(x), x)
+        for p, q in zip(average.parameters(), model.parameters(), strict=True):
+            p.data.lerp_(q.data, 0.5)
+        return loss
+
+    job.train(model, loss_of)
+
+
 def weight_in_the_loss_of_one_rank(job):
     model = job.wrap()
 

@@ -5,6 +5,6 @@ import nothing of `seqsync.torch`, since launchers and data workers load them to
 
     session.py       the variable, and what this process has made of it
     wrappers.py      finds the models of a script, whose turns run inside their calls
-    trainer.py       repeats the steps of Trainer instead
-    accelerator.py   has Trainer's accelerator accumulate over those turns
+    trainer.py       has Trainer's calls without gradients split too
+    late_metrics.py  spares TRL's own SFT and DPO a replay
 """

@@ -1,11 +1,14 @@
-"""Has a Trainer of transformers repeat each training and prediction step for its whole group.
+"""Tells the turns what only a Trainer of transformers knows. Its steps run once, as any script's.
 
-Its loaders, counters and callbacks see one step, with the result for the rank's own batch.
+All ranks make the same calls in a step, so those without gradients are split too. That covers
+evaluation, and the teachers and reference models that the trainer has as attributes.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -14,141 +17,97 @@ from torch import nn
 
 import seqsync.torch
 from seqsync import _patches
-from seqsync.errors import UnsupportedError
-from seqsync.integrations import axolotl, trl, wrap_method
-from seqsync.integrations.generation import Predictions
-from seqsync.integrations.split import accelerator as accumulating
-from seqsync.integrations.split.session import VARIABLE, SplitRun
-from seqsync.torch._core.structure import map_tensors
+from seqsync.integrations import trl, versions, wrap_method
+from seqsync.integrations.generation import Predictions, wrapping_generate
+from seqsync.integrations.split import late_metrics
+from seqsync.integrations.split.session import SplitRun
+from seqsync.torch._models.turns.in_call import entry, logits
 
-Step = Callable[..., Any]
-
-_REMEDY = "leave the optimizer's step to Trainer, outside training_step"
-# Trainers of TRL whose steps gather only metrics, and those whose loss needs all ranks' batches.
-_GATHER_FOR_LOGS = {"SFT", "DPO", "Reward", "ORPO", "CPO", "GRPO", "RLOO"}
-_GATHER_FOR_LOSS = {"KTO", "BCO"}
+Method = Callable[..., Any]
 
 
-def attach(session: SplitRun, trainer: Any) -> None:
-    """Precedes each use of `trainer`."""
-    vars(trainer.accelerator)["_seqsync_of_trainer"] = True
-    if hasattr(trainer, "_seqsync_in_turns"):
-        return
-    trainer._seqsync_in_turns = True
-    accumulating.install(session)
-    steps = _Steps(session, trainer)
-    wrap_method(trainer, "training_step", steps.train)
-    wrap_method(trainer, "prediction_step", steps.predict)
+def attach(session: SplitRun, trainer: Any) -> Callable[[], _patches.Patch]:
+    """Precedes each use of `trainer`. Returns the block for one of its steps."""
+    if not hasattr(trainer, "_seqsync_steps"):
+        trainer._seqsync_steps = _Steps(session, trainer)
+    steps: _Steps = trainer._seqsync_steps
+    return steps.step
 
 
 class _Steps:
     def __init__(self, session: SplitRun, trainer: Any) -> None:
+        versions.check("transformers")
+        if trl.bases_of(trainer):
+            versions.check("trl")
         self._session = session
         self._trainer = trainer
-        self._kinds = {x.__name__.removesuffix("Trainer") for x in trl.bases_of(trainer)}
+        self._seen: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self._has_trained = False
         self._predictions = Predictions(trainer)
+        wrap_method(trainer, "training_step", self._train)
+        wrap_method(trainer, "prediction_step", self._predict)
+        wrap_method(trainer, "evaluation_loop", self._evaluate)
 
-    def _models(self, model: nn.Module) -> list[nn.Module]:
-        others = (getattr(self._trainer, name, None) for name in ("ref_model", "teacher_model"))
-        return [model, *(x for x in others if isinstance(x, nn.Module))]
-
-    def _is_wanted(self, model: nn.Module) -> bool:
-        accelerator = self._trainer.accelerator
-        is_nested = self._session.rotation is not None
-        if is_nested or self._session.is_overruled(self._models(model)):
-            return False
-        if self._session.group_size(accelerator) == 1:
-            return False
-        if kinds := self._kinds & _GATHER_FOR_LOSS:
-            raise UnsupportedError(
-                f"the loss of {min(kinds)}Trainer depends on the batches of all ranks at once, "
-                f"which {VARIABLE} computes one after another; set SEQSYNC_CP_SIZE instead"
-            )
+    @contextlib.contextmanager
+    def step(self) -> Iterator[None]:
+        if self._session.is_off():
+            yield
+            return
         trl.split_head()
-        return True
+        self._session.note_accelerator(self._trainer.accelerator)
+        for model in _modules_of(self._trainer):
+            if model not in self._seen:
+                self._seen.add(model)
+                entry.watch_if_new(model, self._session)
+        with entry.calling_together():
+            yield
 
-    def train(self, step: Step, /, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        if not self._is_wanted(model):
-            return step(model, inputs, *args, **kwargs)
-        model.train()
-        with self._with_own_rollouts(inputs) as inputs:
-            return self._in_turns(step, model, (inputs, *args), kwargs, trains=True)
+    def _train(self, step: Method, /, *args: Any, **kwargs: Any) -> Any:
+        if self._session.is_off():
+            return step(*args, **kwargs)
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(self.step())
+            if not self._has_trained:
+                self._has_trained = True
+                stack.enter_context(entry.finding_models(self._session))
+            stack.enter_context(late_metrics.if_known(self._trainer))
+            return step(*args, **kwargs)
 
-    def predict(
-        self,
-        step: Step,
-        /,
-        model: nn.Module,
-        inputs: Any,
-        prediction_loss_only: bool,
-        *others: Any,
-        **kwargs: Any,
+    def _predict(
+        self, step: Method, /, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        trainer = self._trainer
-        if not self._is_wanted(model):
-            return step(model, inputs, prediction_loss_only, *others, **kwargs)
-        generates = self._predictions.generates(prediction_loss_only)
-        if generates and not self._predictions.splits(inputs, self._of_any_rank):
-            return step(model, inputs, prediction_loss_only, *others, **kwargs)
+        prediction_loss_only = args[0] if args else kwargs.get("prediction_loss_only", False)
+        with contextlib.ExitStack() as stack:
+            if self._predictions.generates(prediction_loss_only):
+                if self._session.is_off() or not self._predictions.splits(inputs, self._of_any):
+                    return step(model, inputs, *args, **kwargs)
+                stack.enter_context(wrapping_generate(self._trainer, _generate_in_turns))
+            stack.enter_context(self.step())
+            return step(model, inputs, *args, **kwargs)
 
-        def step_with_count(model: nn.Module, count: object, *args: Any, **kwargs: Any) -> Any:
-            with (
-                _patches.trainer_attribute(trainer, "_get_num_items_in_batch", lambda *_: count),
-                # Not earlier, since the first turn parallelizes the model and wraps its `generate`.
-                self._predictions.splitting() if generates else contextlib.nullcontext(),
-            ):
-                return step(model, *args, **kwargs)
-
-        with self._with_own_rollouts(inputs) as inputs:
-            args = self._count_labels(inputs), inputs, prediction_loss_only, *others
-            return self._in_turns(step_with_count, model, args, kwargs, trains=False)
-
-    def _of_any_rank(self, is_true: bool) -> bool:
+    def _of_any(self, is_true: bool) -> bool:
         """All groups must take as many turns, since FSDP2 and ZeRO-3 need all ranks in a call."""
         own = torch.tensor([int(is_true)], device=self._trainer.args.device)
         return bool(self._trainer.accelerator.gather(own).any())
 
-    def _count_labels(self, inputs: Any) -> object:
-        """The step would count them over the ranks when all of a group have one batch."""
-        count = getattr(self._trainer, "_get_num_items_in_batch", None)
-        return count([inputs], self._trainer.args.device) if count else None
-
-    @contextlib.contextmanager
-    def _with_own_rollouts(self, inputs: Any) -> Iterator[Any]:
-        """GRPO and RLOO generate, and compare the rewards of all ranks. Each does that once."""
-        trainer = self._trainer
-        if not getattr(trainer.args, "generation_batch_size", None):
-            yield inputs
-            return
-        prepared = trainer._prepare_inputs(inputs)
-        with _patches.trainer_attribute(trainer, "_prepare_inputs", lambda inputs: inputs):
-            yield prepared
-
-    def _in_turns(
-        self, step: Step, model: nn.Module, args: tuple[Any, ...], kwargs: Any, trains: bool
-    ) -> Any:
-        session = self._session
+    def _evaluate(self, loop: Method, /, *args: Any, **kwargs: Any) -> Any:
+        """Trainer pads the logits before `preprocess_logits_for_metrics` reduces them."""
         accelerator = self._trainer.accelerator
-        rotation = session.begin(accelerator, self._models(model), _REMEDY)
-        is_axolotl = axolotl.is_trainer(self._trainer)
-        session.gathers_for_logs = is_axolotl or bool(self._kinds & _GATHER_FOR_LOGS)
-        syncs = accelerator.sync_gradients
-        turns = rotation.turns((args, kwargs), splits_inference=True)
-        counters = trl.Counters(self._trainer, rotation.size)
-        counting_tokens = axolotl.counting_tokens_once(self._trainer, rotation.size)
-        own_result = None
-        with session.running(rotation), contextlib.closing(turns), counting_tokens:
-            for their_args, their_kwargs in turns:
-                accelerator.sync_gradients = syncs and rotation.is_last
-                with counters.in_turn(rotation.is_last):
-                    result = step(model, *their_args, **their_kwargs)
-                if trains and rotation.passes == 0:
-                    raise UnsupportedError(
-                        f"with {VARIABLE}, training_step must call accelerator.backward(loss), "
-                        "which divides the loss by the number of turns"
-                    )
-                result = map_tensors(result, lambda _, x: seqsync.torch.whole(x))
-                if rotation.is_own:
-                    own_result = result
-                del result  # it may hold the logits
-        return own_result
+        pad = functools.partial(logits.padded, accelerator.pad_across_processes)
+        with _patches.accelerator_padding(accelerator, pad):
+            return loop(*args, **kwargs)
+
+
+def _modules_of(trainer: Any) -> Iterator[nn.Module]:
+    """Yields its model first, and then the others, which may be in a list or a dict."""
+    for value in (trainer.model, *vars(trainer).values()):
+        items = value.values() if type(value) is dict else value if type(value) is list else [value]
+        yield from (x for x in items if isinstance(x, nn.Module))
+
+
+def _generate_in_turns(trainer: Any, generate: Method, /, *args: Any, **kwargs: Any) -> object:
+    def split_generate(*args: Any, **kwargs: Any) -> object:
+        with seqsync.torch.split(trainer.model):
+            return generate(*args, **kwargs)
+
+    return entry.generate_in_turns(trainer.model, generate, split_generate, args, kwargs)

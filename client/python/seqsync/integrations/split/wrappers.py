@@ -10,6 +10,7 @@ from types import ModuleType
 from typing import Any
 
 from seqsync import _patches
+from seqsync.integrations import versions
 from seqsync.integrations.split.session import SplitRun
 
 Method = Callable[..., Any]
@@ -31,6 +32,7 @@ class Wrappers:
         fsdp = "FSDPState", {"init": self.fully_shard}
         accelerate = dict.fromkeys(("prepare", "prepare_model"), self.accelerate)
         fabric = "Fabric", dict.fromkeys(("setup", "setup_module"), self.fabric)
+        lightning = "LightningModule", {"log": self.lightning_log}
         patches: dict[str, tuple[str, dict[str, Any]]] = {
             "torch.nn.parallel.distributed": ("DistributedDataParallel", {"__init__": self.ddp}),
             "torch.distributed.fsdp._fully_shard._fsdp_state": fsdp,
@@ -40,6 +42,8 @@ class Wrappers:
             "accelerate.accelerator": ("Accelerator", accelerate),
             "lightning.fabric.fabric": fabric,
             "lightning_fabric.fabric": fabric,
+            "lightning.pytorch.core.module": lightning,
+            "pytorch_lightning.core.module": lightning,
         }
         for module_name, (name, methods) in patches.items():
             _patches.after_import(module_name, functools.partial(_patch, name, methods))
@@ -72,6 +76,7 @@ class Wrappers:
                 entry.watch_sharded(module, self._session)
 
     def deepspeed(self, original: Method, engine: Any, *args: Any, **kwargs: Any) -> None:
+        versions.check("deepspeed")
         original(engine, *args, **kwargs)
         if type(engine).__name__ != "PipelineEngine":  # which calls the stages itself
             self._watch(engine)
@@ -84,13 +89,12 @@ class Wrappers:
         return boosted
 
     def accelerate(self, original: Method, accelerator: Any, *args: Any, **kwargs: Any) -> Any:
-        is_for_trainer = hasattr(accelerator, "_seqsync_of_trainer")  # which repeats its steps
+        versions.check("accelerate")
         with self._preparing():
             prepared = original(accelerator, *args, **kwargs)
-        if not is_for_trainer:
-            self._session.note_accelerator(accelerator)
-            for each in prepared if isinstance(prepared, tuple) else [prepared]:
-                self._watch(each)
+        self._session.note_accelerator(accelerator)
+        for each in prepared if isinstance(prepared, tuple) else [prepared]:
+            self._watch(each)
         return prepared
 
     def fabric(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -98,6 +102,13 @@ class Wrappers:
             prepared = original(*args, **kwargs)
         self._watch(prepared[0] if isinstance(prepared, tuple) else prepared)
         return prepared
+
+    def lightning_log(self, original: Method, *args: Any, **kwargs: Any) -> None:
+        """A module may log inside the `forward` that its `training_step` calls."""
+        versions.check(original.__module__.partition(".")[0])
+        holding = sys.modules.get("seqsync.torch._models.turns.in_call.holding")
+        if not (holding and holding.rules_out_turns("self.log()", "must run once for each batch")):
+            original(*args, **kwargs)
 
 
 def _patch(name: str, methods: dict[str, Method], module: ModuleType) -> None:

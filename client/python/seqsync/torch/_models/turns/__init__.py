@@ -8,11 +8,16 @@ another, each split over the group, and accumulate the gradients:
 
 Each of these is a *turn*, and the rank that has loaded the batch is its *owner*.
 
-    rotation.py    the turns for one batch of each rank
-    adapter.py     splits a model's calls inside a turn, and leaves them alone outside
-    wrappers.py    has DDP and DeepSpeed accumulate until the last turn
-    buffers.py     keeps running statistics to the owner's batch
-    checks.py      refuses a script that takes each turn for a step
-    timing.py      warns of work that every rank repeats
-    loop.py        the public function, for a loop of one's own
+    in_call/        the turns of SEQSYNC_SPLIT, which run inside a model's call
+    adapter.py      splits a model's calls inside a turn, and leaves them alone outside
+    wrappers.py     knows DDP and DeepSpeed, and has them accumulate until the last turn
+    collectives.py  notices the script's collectives
+
+The other files serve `seqsync.torch.turns`, whose turns repeat the body of a loop:
+
+    loop.py         that function
+    rotation.py     the turns for one batch of each rank
+    buffers.py      keeps buffers and attributes to the owner's batch
+    checks.py       refuses a script that takes each turn for a step
+    timing.py       warns of work that every rank repeats
 """

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Callable, Iterable
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from seqsync._patches import patched
@@ -29,14 +29,15 @@ from seqsync.torch._models.turns import wrappers
 from seqsync.torch._models.turns.in_call import own_device
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded import operand_log
+from seqsync.torch._transport.group import Group
 
 
 @dataclasses.dataclass
 class Turn:
     """What the models need to know of the running turn."""
 
-    splits_inference: bool  # all ranks are known to make the calls without gradients too
     around_call: Callable[[nn.Module], contextlib.AbstractContextManager[None]]
+    is_loop: bool = False  # the script's own code runs in it too
 
 
 @dataclasses.dataclass
@@ -51,13 +52,29 @@ class _Process:
 process = _Process()
 
 
+@contextlib.contextmanager
+def naming_owner(group: Group, owner: int) -> Iterator[None]:
+    """Tells whose data to look at, since any rank of the group may meet an error in it."""
+    try:
+        yield
+    except Exception as error:
+        rank = group.transport.first_rank + owner
+        note = f"seqsync: the ranks of this group were computing the batch of rank {rank}"
+        if sys.version_info >= (3, 11):
+            if note not in getattr(error, "__notes__", ()):
+                error.add_note(note)
+        elif error.args and isinstance(error.args[0], str) and note not in error.args[0]:
+            error.args = f"{error.args[0]}\n{note}", *error.args[1:]
+        raise
+
+
 class TurnAdapter(Adapter):
     """Routes the calls of a model that trains in turns."""
 
     is_in_zero = False  # the model is in a wrapper of DeepSpeed or ColossalAI
     is_watched = False  # its turns run inside its calls; see entry.py
     has_loop = False  # they run around them
-    why_suspended = "it is outside a turn, needs no gradient, or is inside unsplit() or generate()"
+    why_suspended = "it is outside a turn, or inside unsplit() or generate()"
     remedy_for_inputs = (
         "in a turn, all ranks of a group run the script's code on one rank's batch and global "
         "random streams, so the input must not depend on a generator or a value of each rank"
@@ -69,8 +86,7 @@ class TurnAdapter(Adapter):
             return True
         if process.is_verifying:
             return False
-        turn = process.turn
-        return turn is None or not (turn.splits_inference or torch.is_grad_enabled())
+        return process.turn is None
 
     def comparable(self, inputs: Inputs) -> Inputs:
         return own_device.hidden_in(inputs, streams.device_of(self.context.runtime.device))

@@ -1,88 +1,142 @@
-"""Keeps each rank's running statistics to its own batches.
+"""Keeps each rank's buffers and attributes to its own batches, in a loop over `turns`.
 
-A call may change buffers, as batch norm and spectral norm do. Every rank computes all the batches
-of its group, so it must undo the changes of the turns that it does not own.
+A call may change them, as batch norm and dynamic RoPE do. Every rank computes all the batches of
+its group. So it borrows the owner's values for a turn, and undoes the changes of the others' turns.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+import weakref
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
+from seqsync.torch._core.containers import SCALARS
 from seqsync.torch._internals import compat
+from seqsync.torch._models.separate.packing import broadcast, pack
+from seqsync.torch._transport.group import Group
 
 _COPIED_ELEMENTS = 1 << 16  # larger buffers are constants, as a rule
 
+# The modules that calls have changed so far, on all ranks, each with the names of those values.
+_changing: weakref.WeakKeyDictionary[nn.Module, set[str]] = weakref.WeakKeyDictionary()
+
 
 class _Saved(NamedTuple):
-    name: str
-    tensor: Tensor
-    writes: int
-    values: Tensor | None  # None if it is large
+    value: Any
+    writes: int = 0
+    copy: Tensor | None = None  # of a small tensor
 
     @classmethod
-    def of(cls, name: str, x: Tensor) -> _Saved:
-        is_small = x.layout == torch.strided and x.numel() <= _COPIED_ELEMENTS
-        return cls(name, x, compat.write_count(x), x.detach().clone() if is_small else None)
+    def of(cls, value: object) -> _Saved:
+        if not isinstance(value, Tensor):
+            return cls(value)
+        is_small = value.layout == torch.strided and value.numel() <= _COPIED_ELEMENTS
+        may_be_written = is_small and not value.is_inference() and 0 not in value.stride()
+        copy = value.detach().clone() if may_be_written else None
+        return cls(value, compat.write_count(value), copy)
 
-    def has_changed(self, module: nn.Module) -> bool:
-        is_replaced = compat.buffers_of(module).get(self.name) is not self.tensor
-        return is_replaced or compat.write_count(self.tensor) != self.writes
+    def is_written(self) -> bool:
+        return isinstance(self.value, Tensor) and compat.write_count(self.value) != self.writes
 
 
-_Table = dict[nn.Module, list[_Saved]]  # with the buffers that a checkpoint would store
+_Table = dict[nn.Module, dict[str, _Saved]]
 
 
 class Buffers:
-    """The buffers that the calls of one batch's turns have changed."""
+    """What the calls of one batch's turns have changed."""
 
-    def __init__(self) -> None:
+    def __init__(self, group: Group, device: torch.device) -> None:
+        self._group = group
+        self._device = device
         self._before_turn: _Table = {}
         self._after_own_turn: _Table = {}
 
     @contextlib.contextmanager
-    def watching(self, model: nn.Module) -> Iterator[None]:
+    def watching(self, model: nn.Module, owner: int) -> Iterator[None]:
         """Surrounds a call. Outside of calls, all ranks make the same changes in the same turn."""
-        before = _save(model.modules())
+        self._borrow([x for x in model.modules() if x in _changing], owner)
+        before = {module: _save(module) for module in model.modules()}
         yield
-        for module, buffers in before.items():
-            # Batch norm counts no write to its statistics, but one to its number of batches.
-            if any(saved.has_changed(module) for saved in buffers):
-                self._before_turn.setdefault(module, buffers)
+        for module, saved in before.items():
+            now = _values_of(module)
+            changed = {
+                name
+                for name in now.keys() & saved.keys()
+                if now[name] is not saved[name].value or saved[name].is_written()
+            }
+            if changed:
+                # Batch norm counts no write to its statistics, but one to its number of batches.
+                changed.update(compat.persistent_buffers(module).keys() & saved.keys())
+                _changing.setdefault(module, set()).update(changed)
+                earlier = self._before_turn.get(module, {})
+                self._before_turn[module] = {name: saved[name] for name in changed} | earlier
+
+    def _borrow(self, modules: list[nn.Module], owner: int) -> None:
+        """Gives all ranks the owner's values at a module's first call in a turn. Collective."""
+        modules = [x for x in modules if x not in self._before_turn]
+        if not modules:
+            return
+        own = [
+            {name: x for name, x in _values_of(module).items() if name in _changing[module]}
+            for module in modules
+        ]
+        is_own = owner == self._group.rank
+        sent = pack(own, "a buffer", to_send=True) if is_own else None
+        theirs = broadcast(self._group, owner, sent, self._device).unpack()
+        for module, mine, values in zip(modules, own, theirs, strict=True):
+            self._before_turn[module] = {name: _Saved.of(x) for name, x in mine.items()}
+            for name in () if is_own else mine.keys() & values.keys():
+                _assign(module, name, values[name])
 
     def undo_turn(self, is_own: bool) -> None:
         before = self._before_turn
         self._before_turn = {}
         if is_own and before:
-            self._after_own_turn = _save(before)
+            self._after_own_turn = {
+                module: {name: x for name, x in _save(module).items() if name in saved}
+                for module, saved in before.items()
+            }
         _restore(before)
 
     def redo_own_turn(self) -> None:
         _restore(self._after_own_turn)
 
 
-def _save(modules: Iterable[nn.Module]) -> _Table:
-    table = {}
-    for module in modules:
-        if buffers := compat.persistent_buffers(module):
-            table[module] = [_Saved.of(name, x) for name, x in buffers.items()]
-    return table
+def _values_of(module: nn.Module) -> dict[str, Any]:
+    """Returns its buffers, and the attributes that are numbers or tensors without a graph."""
+    values = {name: x for name, x in vars(module).items() if _is_state(name, x)}
+    return values | {name: x for name, x in compat.buffers_of(module).items() if x is not None}
+
+
+def _is_state(name: str, value: object) -> bool:
+    if type(value) is Tensor:
+        return not value.requires_grad
+    return type(value) in SCALARS and not name.startswith("_seqsync")
+
+
+def _save(module: nn.Module) -> dict[str, _Saved]:
+    return {name: _Saved.of(x) for name, x in _values_of(module).items()}
+
+
+def _assign(module: nn.Module, name: str, value: Any) -> None:
+    buffers = compat.buffers_of(module)
+    (buffers if name in buffers else vars(module))[name] = value
 
 
 def _restore(table: _Table) -> None:
-    for module, buffers in table.items():
-        for saved in buffers:
-            compat.buffers_of(module)[saved.name] = saved.tensor
-            if saved.values is not None:
-                saved.tensor.data.copy_(saved.values)
-            elif compat.write_count(saved.tensor) != saved.writes:
+    for module, values in table.items():
+        for name, saved in values.items():
+            _assign(module, name, saved.value)
+            if saved.copy is not None:
+                saved.value.data.copy_(saved.copy)
+            elif saved.is_written() and name in compat.persistent_buffers(module):
                 raise UnsupportedError(
-                    f"{type(module).__name__} changes its buffer {saved.name} in place, which has "
+                    f"{type(module).__name__} changes its buffer {name} in place, which has "
                     f"over {_COPIED_ELEMENTS} elements, so a turn cannot undo that for the ranks "
                     "that have another batch; assign a new tensor to the buffer instead"
                 )

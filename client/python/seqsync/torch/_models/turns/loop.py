@@ -16,6 +16,7 @@ from seqsync.torch._models.turns import checks
 from seqsync.torch._models.turns.adapter import process
 from seqsync.torch._models.turns.rotation import Rotation
 from seqsync.torch._plan.workload import Speeds
+from seqsync.torch._sharded.call import running
 
 B = TypeVar("B")
 
@@ -82,7 +83,7 @@ def _scaled_turns(rotation: Rotation, batch: B) -> Iterator[B]:
     _after_early_exit.close()
     try:
         with _patches.autograd_engine(functools.partial(_run_backward, rotation)):
-            yield from rotation.turns(batch, splits_inference=True)
+            yield from rotation.turns(batch)
     except GeneratorExit:  # Python would ignore an exception here
         if (rotation.index or rotation.passes) and not rotation.is_complete:
             remedy = "finish the loop over seqsync.torch.turns"
@@ -100,7 +101,9 @@ def _run_backward(
 ) -> object:
     """Divides the script's backward passes by the number of turns."""
     # The pass of a reentrant checkpoint starts from gradients that have been divided.
-    if not kwargs["accumulate_grad"] or compat.in_backward() or process.is_verifying:
+    # A layer may take its own derivative, inside the model's call.
+    is_inner = compat.in_backward() or running.call is not None
+    if not kwargs["accumulate_grad"] or is_inner or process.is_verifying:
         return run(roots, gradients, *args, **kwargs)
     if any(gradient is None or gradient.numel() != 1 for gradient in gradients):
         raise UnsupportedError(

@@ -26,8 +26,8 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.separate.packing import broadcast, pack
-from seqsync.torch._models.turns import checks, wrappers
-from seqsync.torch._models.turns.adapter import Turn, adapters_for, process
+from seqsync.torch._models.turns import checks, collectives, wrappers
+from seqsync.torch._models.turns.adapter import Turn, adapters_for, naming_owner, process
 from seqsync.torch._models.turns.buffers import Buffers
 from seqsync.torch._models.turns.timing import RepeatedWork
 from seqsync.torch._sharded.tensor import is_split
@@ -59,6 +59,7 @@ class Rotation:
             names = ", ".join(type(wrappers.unwrap(model)).__name__ for model in models)
             raise UnsupportedError(f"{names} has no forward method and no stack of layers to split")
         process.has_loop = True
+        collectives.watch(_warn_of_collective)
         for adapter in self.adapters:
             adapter.has_loop = True
             adapter.is_watched = False
@@ -73,7 +74,7 @@ class Rotation:
         self._accumulated: checks.Accumulated | None = None
         self._device = streams.device_of(self._runtime.device)
         self._own_streams = streams.get_states(self._device)
-        self._buffers = Buffers()
+        self._buffers = Buffers(self._runtime.group, self._device)
         self._changes = contextlib.ExitStack()  # undoes what the turns have set up
 
     @property
@@ -94,7 +95,7 @@ class Rotation:
         """Whether the last backward pass of the last turn has begun."""
         return self.is_last and self.passes >= self._passes_per_turn
 
-    def turns(self, batch: object, splits_inference: bool) -> Generator[Any, None, None]:
+    def turns(self, batch: object) -> Generator[Any, None, None]:
         """Yields the batch of each rank of the group. Collective."""
         _check_no_graph(batch)
         own = pack((batch, self._own_streams), "the batch", to_send=True)
@@ -113,7 +114,7 @@ class Rotation:
                 received = broadcast(self._runtime.group, self.owner, sent, self._device)
                 theirs, their_streams = received.unpack()
                 streams.set_states(self._device, their_streams)
-                with self._turn(splits_inference):
+                with self._turn():
                     yield batch if self.is_own else theirs
                 if index == 0:
                     self._passes_per_turn = self.passes
@@ -124,21 +125,26 @@ class Rotation:
             adapter.context.runtime.revive()
 
     @contextlib.contextmanager
-    def _turn(self, splits_inference: bool) -> Iterator[None]:
+    def _turn(self) -> Iterator[None]:
         self.passes = 0
         self._has_split = False
         _repeated_work.begin_turn()
-        process.turn = Turn(splits_inference, self._around_call)
+        process.turn = Turn(self._around_call, is_loop=True)
         with contextlib.nullcontext() if self.is_last else wrappers.accumulating(self._models):
             yield
         self._note_results()
         self._buffers.undo_turn(self.is_own)
 
-    def _around_call(self, module: nn.Module) -> contextlib.AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def _around_call(self, module: nn.Module) -> Iterator[None]:
         if not self._has_split:
             self._has_split = True
             _repeated_work.begin_first_call()
-        return self._buffers.watching(module)
+        with self.naming_owner(), self._buffers.watching(module, self.owner):
+            yield
+
+    def naming_owner(self) -> contextlib.AbstractContextManager[None]:
+        return naming_owner(self._runtime.group, self.owner)
 
     @contextlib.contextmanager
     def backward_pass(self) -> Iterator[None]:
@@ -152,7 +158,8 @@ class Rotation:
                 "a training step has split no call, so every rank repeats the work of its group; "
                 "seqsync splits the calls of the models that it was given"
             )
-        yield
+        with self.naming_owner():
+            yield
         if self.passes == 1 and self._has_split:
             _repeated_work.end_backward(self.size)
 
@@ -167,6 +174,17 @@ class Rotation:
         streams.set_states(self._device, self._own_streams)
         self._buffers.undo_turn(self.is_own)
         self._buffers.redo_own_turn()
+
+
+def _warn_of_collective() -> None:
+    if process.turn and process.turn.is_loop and (line := collectives.line_of_script()):
+        warn(
+            f"inside seqsync.torch.turns, the collective at {line} gets the same batch from all "
+            "ranks of a group. If the loss depends on it, the weights are not those of the run "
+            "without turns: move it before the loop, or use SEQSYNC_SPLIT in place of the loop. If "
+            "it only feeds a log, a sum over the turns is too large",
+            key=("collective in turns", line),
+        )
 
 
 def _check_no_graph(batch: object) -> None:

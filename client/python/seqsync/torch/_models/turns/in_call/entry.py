@@ -3,15 +3,20 @@
     model(batch)                    # in turns, if it trains
     with torch.no_grad(): ...       # whole, as in the plain run; so one rank may validate alone
 
+Inside `calling_together`, as in a step of Trainer, calls without gradients take turns too.
+
 If the model's own call cannot take turns, as when it gathers its loss over the ranks, it runs as
 the script's code. The calls of its backbones, which have the stacks of layers, then take them.
 
-Pickled models contain the names `enter_call`, `enter_forward` and `enter_ddp`.
+Pickled models contain the names `enter_call`, `enter_forward`, `enter_generate` and `enter_ddp`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import gc
+import inspect
 import threading
 import zlib
 from collections.abc import Callable, Iterator
@@ -37,17 +42,18 @@ from seqsync.torch._models.turns.in_call.relay import CallInTurns, NeedsAllBatch
 from seqsync.torch._models.turns.in_call.watched import Meeting, VariableState, WatchedModel
 from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
 
 _MARK = "_seqsync_watched"
 _CHECKPOINTED = "it is checkpointed as a whole; checkpoint its layers"
-_LIGHTNING = "lightning.pytorch", "pytorch_lightning"
 
 
 class _Thread(threading.local):
     is_whole = False  # it is inside a call that runs whole, with all its modules
     wrapped: WatchedModel | None = None  # whose wrapper it is in
     obstacle: str | None = None  # of the call that it is in
+    is_together = False  # all ranks are expected to make its calls
 
 
 _thread = _Thread()
@@ -55,6 +61,10 @@ _thread = _Thread()
 
 class _ObstacleError(Exception):
     """The call cannot take turns, on any rank."""
+
+
+class _OthersAreBehindError(Exception):
+    """They are at a call without gradients, which this rank has not made."""
 
 
 def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None:
@@ -85,6 +95,13 @@ def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None
         model.reducer = reducers.ColossalReducer(optimizer)
 
 
+def watch_if_new(module: nn.Module, run: VariableState) -> None:
+    """For a model that a trainer has, and that may be in no wrapper."""
+    inner = wrappers.unwrap(module)
+    if _MARK not in vars(inner) and has_stack(inner):
+        watch(module, run)
+
+
 def watch_sharded(module: nn.Module, run: VariableState) -> None:
     """For each module that FSDP2 gets. The outermost comes last, and takes over from the others."""
     if has_stack(module):
@@ -106,6 +123,8 @@ def _watch_wrapper(layer: nn.Module, model: WatchedModel) -> None:
 def _add_entry(module: nn.Module, model: WatchedModel) -> None:
     vars(module)[_MARK] = model
     wrap.wrap(module, enter_call, compat.CALL_METHOD)
+    if inspect.isfunction(getattr(type(module), "generate", None)):
+        wrap.wrap(module, enter_generate, "generate")
 
 
 def _backbones(module: nn.Module) -> Iterator[nn.Module]:
@@ -118,7 +137,73 @@ def _backbones(module: nn.Module) -> Iterator[nn.Module]:
                 yield from _backbones(child)
 
 
+def calling_together() -> contextlib.AbstractContextManager[None]:
+    """Surrounds code in which all ranks make the same calls, also without gradients."""
+    return patched(_thread, "is_together", True)
+
+
+@contextlib.contextmanager
+def finding_models(run: VariableState) -> Iterator[None]:
+    """Watches each further model that gets a long input inside the block, from its next call on.
+
+    A global hook would rule out the shortcuts of a split call, so each candidate gets its own.
+    """
+
+    def notice(module: nn.Module, args: Args, kwargs: Kwargs) -> None:
+        is_outside = not (process.turn or _thread.is_whole or _MARK in vars(module))
+        if is_outside and has_long_input(by_name(module.forward, args, kwargs)):
+            watch(module, run)
+            _warn_of_first_call(vars(module)[_MARK], "it is no attribute of the trainer")
+            for each in module.modules():
+                if handle := handles.get(each):
+                    handle.remove()
+
+    modules = [x for x in gc.get_objects() if issubclass(type(x), nn.Module)]
+    known = {id(x) for module in modules if _MARK in vars(module) for x in module.modules()}
+    handles = {
+        x: x.register_forward_pre_hook(notice, with_kwargs=True)
+        for x in modules
+        if id(x) not in known and hasattr(x, "training") and _is_unwrapped_model(x)
+    }
+    del modules
+    try:
+        yield
+    finally:
+        for handle in handles.values():
+            handle.remove()
+
+
+def _is_unwrapped_model(module: nn.Module) -> bool:
+    if isinstance(module, torch.jit.ScriptModule) or wrappers.unwrap(module) is not module:
+        return False
+    return type(module).forward is not nn.Module.forward and has_stack(module)
+
+
+def generate_in_turns(
+    wrapped: nn.Module, whole: Method, split: Method, args: Args, kwargs: Kwargs
+) -> object:
+    """Runs `generate` for each rank of the group in turn, with a KV cache that they share."""
+    module = wrappers.unwrap(wrapped)
+
+    def method(*args: Any, **kwargs: Any) -> object:
+        with patched(operand_log.active, "log", None):  # it would grow with each token
+            return split(*args, **kwargs)
+
+    def enter(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+        return (yield from _route(module, method, args, kwargs))
+
+    if _is_decided(module):
+        return whole(*args, **kwargs)
+    with torch.no_grad():
+        return wrap.run(enter, module, whole, *args, **kwargs)
+
+
 # The wrappers
+
+
+def enter_generate(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+    """Wraps `generate`, whose number of calls differs between the ranks."""
+    return (yield from _run_whole(args, kwargs))
 
 
 def enter_ddp(ddp: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
@@ -158,7 +243,7 @@ def enter_forward(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
 @wrap.in_graphs(enter_call)
 @wrap.in_graphs(enter_forward)
 def _enter_in_graph(module: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> object:
-    if running.call is None and torch.is_grad_enabled():
+    if running.call is None and (torch.is_grad_enabled() or _thread.is_together):
         return NotImplemented
     return method(*args, **kwargs)
 
@@ -184,12 +269,12 @@ def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wra
     module = wrappers.unwrap(called)
     if holding.calls.waiting and model.gathers:  # a release amid its collectives is too late
         holding.release("another call")
-    if not _may_train(model, args, kwargs):
+    if not _may_take_turns(model, kwargs):
         return (yield from _run_whole(args, kwargs))
 
     is_wrapped = _thread.wrapped is model or called is not module
     kind, doubt = _doubt(model, module, is_wrapped, args, kwargs)
-    if doubt and kind not in model.trained_anyway:
+    if doubt and kind not in model.trained_anyway and not _thread.is_together:
         result = yield from _run_whole(args, kwargs)
         _watch_for_training(model, kind, doubt, result)
         return result
@@ -198,6 +283,7 @@ def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wra
         call = _begin(model, module, method, args, kwargs)
         if call is None:
             return (yield from _run_whole(args, kwargs))
+        call.is_of_wrapper = called is not module
         result = call.run()
     except NeedsAllBatches as found:
         obstacle = model.obstacles[module] = str(found)
@@ -222,9 +308,10 @@ def _run_as_script(
     count = model.calls_in_turns
     is_outermost = _thread.obstacle is None
     # A turn inside a module that gathers its weights would have to gather them again.
-    is_closed = isinstance(model.reducer, reducers.DeepSpeedReducer) or compat.is_fsdp(module)
+    is_closed = compat.is_fsdp(module)
     with patched(_thread, "obstacle", obstacle), patched(_thread, "is_whole", is_closed):
-        result = yield args, kwargs
+        with patched(_thread, "wrapped", model):
+            result = yield args, kwargs
     if is_outermost and model.calls_in_turns == count:
         _warn_of_whole(model, f"{type(module).__name__} runs unsplit, since {obstacle}")
     return result
@@ -232,14 +319,22 @@ def _run_as_script(
 
 def _warn_of_whole(model: WatchedModel, reason: str) -> None:
     model.run.note_whole(reason)
-    warn(f"a training call saves no memory: {reason}", key="whole call", scope=model)
+    warn(f"a call saves no memory: {reason}", key="whole call", scope=model)
+
+
+def _warn_of_first_call(model: WatchedModel, reason: str) -> None:
+    name = type(model.module).__name__
+    _warn_of_whole(model, f"{name} has run unsplit once, since {reason}; later calls are split")
 
 
 # Which calls train
 
 
-def _may_train(model: WatchedModel, args: Args, kwargs: Kwargs) -> bool:
-    if not torch.is_grad_enabled() or not model.is_on():
+def _may_take_turns(model: WatchedModel, kwargs: Kwargs) -> bool:
+    is_decoding = kwargs.get("past_key_values") is not None
+    if not (torch.is_grad_enabled() or (_thread.is_together and not is_decoding)):
+        return False
+    if not model.is_on():
         return False
     if model.adapter and vars(model.adapter).get("suspended"):  # inside `unsplit` or `generate`
         return False
@@ -272,9 +367,7 @@ def _watch_for_training(model: WatchedModel, kind: object, doubt: str, result: o
     def notice(_: object) -> None:
         if kind not in model.trained_anyway:
             model.trained_anyway.add(kind)
-            name = type(model.module).__name__
-            text = f"the first call of {name} has run unsplit, since {doubt}; later ones are split"
-            _warn_of_whole(model, text)
+            _warn_of_first_call(model, doubt)
 
     for x in tensors_of([result]).values():
         if x.grad_fn is not None:
@@ -283,8 +376,9 @@ def _watch_for_training(model: WatchedModel, kind: object, doubt: str, result: o
 
 def _obstacle(model: WatchedModel, module: nn.Module) -> str | None:
     """Returns a reason that is known in advance, and equal on all ranks."""
-    if str(getattr(vars(module).get("forward"), "__module__", "")).startswith(_LIGHTNING):
-        return "its training_step calls no module with a stack of layers"
+    # Lightning and TRL send a method of the trainer through DDP, in the place of `forward`.
+    if "_ForwardRedirection" in str(getattr(vars(module).get("forward"), "__qualname__", "")):
+        return "its step calls no module with a stack of layers"
     if compat.in_checkpoint():
         return _CHECKPOINTED
     if any(isinstance(x, nn.SyncBatchNorm) and x.training for x in module.modules()):
@@ -313,11 +407,12 @@ def _begin(
         if model.adapter is None:
             model.start()
             holding.install()
-        if not model.have_all_come():
-            _warn_of_whole(model, f"other ranks do not make the call at {model.line}")
-            return None
         inputs = by_name(module.forward, args, kwargs)
-        return _agree(model, module, _taking_inputs(method, len(args)), inputs)
+        while model.have_all_come():
+            with contextlib.suppress(_OthersAreBehindError):
+                return _agree(model, module, _taking_inputs(method, len(args)), inputs)
+        _warn_of_whole(model, f"other ranks do not make the call at {model.line}")
+        return None
 
 
 def _taking_inputs(method: Method, positional: int) -> Callable[[Inputs], Any]:
@@ -344,11 +439,17 @@ def _agree(
     kept = [type(x).__name__ for x in request.kept_on_rank(arguments)]
     autocast = torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type)
     kind = zlib.crc32(repr((type(module).__name__, kept, autocast)).encode())
+    has_gradients = torch.is_grad_enabled()
+    expects_wait = has_gradients and model.expects_wait()
     gradients = model.needs_own_gradients(), model.local_gradients.are_mixed
-    rows = model.meet(Meeting.CALL, 0, size, kind, model.expects_wait(), *gradients)
-    sizes, kinds, waits, need_own, are_mixed = zip(*rows, strict=True)
+    rows = model.meet(Meeting.CALL, 0, size, kind, has_gradients, expects_wait, *gradients)
+    sizes, kinds, have_gradients, waits, need_own, are_mixed = zip(*rows, strict=True)
     if min(sizes) < 0:
         raise _ObstacleError("an argument of another rank cannot be copied between ranks")
+    if len(set(have_gradients)) > 1:
+        if has_gradients:
+            raise _OthersAreBehindError
+        raise _ObstacleError("other ranks do not make the call without gradients")
     if len(set(are_mixed)) > 1:
         raise UnsupportedError(
             f"before the call at {model.line}, only some ranks have cleared gradients that had no "

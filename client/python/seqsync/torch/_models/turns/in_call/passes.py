@@ -22,7 +22,7 @@ from seqsync.torch._core.runtime import History
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.separate.packing import Packed, broadcast, pack
-from seqsync.torch._models.turns.adapter import Turn, process
+from seqsync.torch._models.turns.adapter import Turn, naming_owner, process
 from seqsync.torch._models.turns.in_call import contents, gradients, local_gradients, own_device
 from seqsync.torch._models.turns.in_call.gradients import Grads, Outputs
 from seqsync.torch._models.turns.in_call.operands import Operands
@@ -34,7 +34,7 @@ from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operand_log import OperandLog
 
-_TURN = Turn(splits_inference=True, around_call=lambda _: contextlib.nullcontext())
+_TURN = Turn(around_call=lambda _: contextlib.nullcontext())
 
 
 class _Graph(NamedTuple):
@@ -79,7 +79,8 @@ class Passes:
         request.frozen.borrow(self.owner)
         running.call_line = self._model.line
         with patched(process, "turn", _TURN), request.trainable_as_at_call(), compat.outside_ddp():
-            yield
+            with naming_owner(self._group, self.owner):
+                yield
 
     # The forward pass
 

@@ -194,6 +194,8 @@ class Reach:
         if any(isinstance(value, _MACHINES) for value in vars(x).values()):
             self._machines.append(x)  # it follows what this rank has in its memory
             return
+        if _package(type(x).__module__) in _packages.PROCESS_OBJECTS:  # such as Lightning's trainer
+            return
         self._add_class(type(x), only_named=True)
         if not path.startswith("function"):
             self._add_table(path, Names(x, None), dict(vars(x)), depth)

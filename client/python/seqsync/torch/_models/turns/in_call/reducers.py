@@ -229,7 +229,7 @@ class DeepSpeedReducer(Reducer):
             if not is_last or (self._outside and not self._ends_itself):
                 ending = wrappers.accumulating([engine])
             else:
-                ending = patched(engine, "enable_backward_allreduce", self._ends_itself)
+                ending = _patches.deepspeed_reduction(engine, self._ends_itself)
             with ending:
                 engine.backward(loss)
         self.before_return()

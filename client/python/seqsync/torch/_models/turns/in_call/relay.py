@@ -39,7 +39,7 @@ alive: weakref.WeakSet[CallInTurns] = weakref.WeakSet()  # those that a graph re
 
 
 class NeedsAllBatches(Exception):  # noqa: N818
-    """The first turn has run a collective of the script, so the call must run whole."""
+    """The first turn has run a collective or a log of the script, so the call must run whole."""
 
 
 class Wish(NamedTuple):
@@ -77,11 +77,12 @@ class CallInTurns:
         self.model = model
         self.sums_on_owner = sums_on_owner
         self.inner_outputs = InnerOutputs()
+        self.is_of_wrapper = False  # the script has called DeepSpeed's engine, and not a part of it
         self.anchor = torch.empty(0, device=request.device, requires_grad=True)
         self.wish: Wish | None = None
         self._request = request
         self._number = number
-        self._is_relayed = is_relayed
+        self._is_relayed = is_relayed and request.has_gradients
         self._turns = [Passes(model, request, owner, sums_on_owner) for owner in owners]
         self._unstarted = self._turns.copy()
         self._due: list[Passes] = []  # for a backward pass, the next one last
@@ -125,7 +126,11 @@ class CallInTurns:
                 self._on_worker(self._serve, [], None, False)
                 self._advance()
             self._finish_forward_passes()
+            if not self._request.has_gradients:
+                self._due.pop().drop_graph()
         value, is_differentiable = self._give_to_script()
+        if not self._request.has_gradients:
+            return value
         self._early.before_return()
         self.model.reducer.before_return()
         self.model.holds.begin()
@@ -144,16 +149,15 @@ class CallInTurns:
         is_first = len(self._unstarted) == len(self._turns)
         turn = self._unstarted.pop(0 if self._is_relayed else -1)
         self._due.append(turn)
-        holding.calls.collective_in_model = None
+        holding.calls.obstacle = None
         with self.model.holds.timing_forward() if turn.is_own else contextlib.nullcontext():
             outcome = turn.forward()
-        if line := holding.calls.collective_in_model:
-            self._refuse_collective(line, is_first)
+        if obstacle := holding.calls.obstacle:
+            self._give_up(obstacle, is_first)
         if turn.is_own:
             self._outcome = outcome
 
-    def _refuse_collective(self, line: str, is_first: bool) -> None:
-        text = f"the collective at {line} needs the batches of all ranks at once"
+    def _give_up(self, text: str, is_first: bool) -> None:
         if not is_first or self._request.is_derivative:
             raise UnsupportedError(
                 f"{text}, but the model has begun to call it in the midst of a group's turns; "
@@ -170,7 +174,7 @@ class CallInTurns:
         request = self._request
         outcome, self._outcome = self._outcome, None
         assert outcome
-        with torch.enable_grad():
+        with torch.set_grad_enabled(request.has_gradients):
             apply = compat.raw_apply(_Node)
             tensors = apply(self, outcome.tensors, self.anchor, *request.differentiable)
         value, edits, written = outcome.results.unpack(tensors)
@@ -183,7 +187,8 @@ class CallInTurns:
                 request.argument_tensors[position].copy_(x)
             request.forget_script()
             self.model.changing[request.module] = request.state.changing()
-        alive.add(self)
+        if request.has_gradients:
+            alive.add(self)
         return value, any(x.requires_grad for x in tensors)
 
     @property
@@ -245,7 +250,7 @@ class CallInTurns:
         if not is_held and holding.calls.held:
             holding.release("the backward pass of another call")
         wish.unfinished.discard(self)
-        if (scale := self.model.reducer.scale()) != 1:
+        if self.is_of_wrapper and (scale := self.model.reducer.scale()) != 1:
             grads = [None if grad is None else grad * scale for grad in grads]
         only = None if wish.weights is None else list(wish.weights)
         with self._computing():

@@ -93,6 +93,7 @@ class Request:
         self.runtime = runtime
         self.module = module
         self.method = method
+        self.has_gradients = torch.is_grad_enabled()
         self.device = runtime.device
         self.stream_device = streams.device_of(self.device)
         self.surroundings = Surroundings(self.stream_device)

@@ -14,16 +14,20 @@ from typing import Any, NoReturn
 
 from torch import Tensor
 
-from seqsync.errors import UnsupportedError
+from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._models.separate import own_logits
 from seqsync.torch._models.separate.packing import pack
 from seqsync.torch._models.turns.in_call import contents, logits
 from seqsync.torch._models.turns.in_call.inner_outputs import InnerOutputs, find_inner
+from seqsync.torch._models.turns.in_call.logits.tensor import LARGE_BYTES
 from seqsync.torch._models.turns.in_call.state import Edits
-from seqsync.torch._sharded.call import agreed
+from seqsync.torch._sharded.call import agreed, source_line
 from seqsync.torch._sharded.logits.head_chunks import Transform
-from seqsync.torch._sharded.tensor import Sharded, full_tensor
+from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split
 from seqsync.torch._transport.group import Group
+
+
+_VOCABULARY = 1 << 13  # the fewest classes that are taken for one; features are narrower
 
 
 class _NoCacheError(UnsupportedError, AttributeError):
@@ -81,6 +85,8 @@ class Results:
         with agreed():
             for x in packed.tensors:
                 head = own_logits.head_of(x)
+                if head is None:
+                    _warn_if_logits(x)
                 sources.append(head.hidden if head else x)
                 self._heads.append((head.steps, 1 + len(head.weights)) if head else None)
                 self.tensors += map(full_tensor, (head.hidden, *head.weights) if head else [x])
@@ -101,6 +107,16 @@ class Results:
         self.inner = InnerOutputs([x for x in inner if x.requires_grad])
         value, edits, written = self._packed.unpack(restored)
         return value, self._other_edits | edits, written
+
+
+def _warn_if_logits(x: Tensor) -> None:
+    if is_split(x) and x.shape[-1] >= _VOCABULARY and x.nbytes >= LARGE_BYTES:
+        warn(
+            f"the call at {source_line()} returns logits ({x.nbytes / 2**20:.0f} MiB) that do not "
+            "come straight from one linear layer, so its owner gets them whole; a loss inside the "
+            "model's call would be split too",
+            key="whole logits",
+        )
 
 
 def _common_paths(group: Group, edits: Edits) -> list[str]:

@@ -21,7 +21,7 @@ from seqsync.torch._models.turns.in_call.hold_times import HoldTimes
 from seqsync.torch._models.turns.in_call.local_gradients import LocalGradients
 from seqsync.torch._models.turns.in_call.reducers import Reducer
 
-_MEETING_VALUES = 5  # all meetings have as many, so that ranks at different ones can tell
+_MEETING_VALUES = 6  # all meetings have as many, so that ranks at different ones can tell
 _ABSENCES = "TIMEOUT", "WORKER_LOST", "INVALID"
 
 _models: weakref.WeakValueDictionary[int, WatchedModel] = weakref.WeakValueDictionary()

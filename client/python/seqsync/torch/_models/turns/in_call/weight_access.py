@@ -23,6 +23,7 @@ from seqsync import _patches
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import differences
 from seqsync.torch._internals import compat
+from seqsync.torch._models.turns import collectives
 from seqsync.torch._models.turns.in_call import holding
 from seqsync.torch._sharded.call import source_line
 
@@ -41,7 +42,7 @@ def _watch_class(kind: type) -> None:
 def _is_from_script(trusts_frameworks: bool = True) -> bool:
     """Its caller has been called by the property, and that by the line in question."""
     module_name = str(sys._getframe(3).f_globals.get("__name__"))
-    if trusts_frameworks and module_name.startswith(holding.OF_FRAMEWORKS):
+    if trusts_frameworks and module_name.startswith(collectives.OF_FRAMEWORKS):
         return False
     return not module_name.startswith("seqsync.")
 
@@ -80,7 +81,8 @@ class WeightsAtCall:
         self._weights = weights
         self._names = {id(p): name for name, p in weights.items()}
         self._writes: dict[str, int] = {}
-        self._digests: dict[str, tuple[int, str]] = {}  # before a use of `.data`, and its line
+        self._digests: dict[str, int] = {}  # before a use of `.data`
+        self._uses: dict[tuple[str, str], Tensor | None] = {}  # what each line has got of it
 
     def begin(self, excluded: Iterable[str]) -> None:
         """The call returns to the script. Its passes restore the `excluded` weights themselves."""
@@ -91,25 +93,39 @@ class WeightsAtCall:
         }
         _waiting_weights.add(self)
 
-    def note_use(self, p: Tensor) -> bool:
-        """Returns whether `p` is one of them."""
+    def note_use(self, p: Tensor, data: Tensor, is_assigned: bool) -> None:
+        """Lets the other ranks go before a line that may write to `p`, if that is one of them."""
         name = self._names.get(id(p))
-        if name is not None and name not in self._digests:
-            self._digests[name] = _digest(p), source_line()
-        return name is not None
+        if name is None:
+            return
+        line = source_line()
+        self._uses[name, line] = None if is_assigned else data
+        has_written = True if is_assigned else _has_written.get(line)
+        if has_written is False:
+            return
+        if name not in self._digests:
+            self._digests[name] = _digest(p)
+        holding.release("a write to a weight" if has_written else None)
 
     def check(self, call_line: str) -> None:
+        lines = {}
+        for (name, line), data in self._uses.items():
+            is_written = data is None or compat.write_count(data) > 0
+            _has_written[line] = is_written or _has_written.get(line, False)
+            if is_written:
+                lines[name] = f" at {line}"
         for name, writes in self._writes.items():
             p = self._weights[name]
-            digest, line = self._digests.get(name, (None, ""))
-            if compat.write_count(p) != writes or (line and _digest(p) != digest):
+            is_undone = name not in lines or _digest(p) == self._digests.get(name)
+            if compat.write_count(p) != writes or not is_undone:
                 raise UnsupportedError(
-                    f"the script has changed the weight {name}{line and ' at '}{line}, after the "
+                    f"the script has changed the weight {name}{lines.get(name, '')}, after the "
                     f"call at {call_line}, and a turn of that call still needs it; change it "
                     "before the call or after backward()"
                 )
 
 
+_has_written: dict[str, bool] = {}  # by a line that uses `.data`; an average only reads it
 _waiting_weights: weakref.WeakSet[WeightsAtCall] = weakref.WeakSet()
 
 
@@ -163,5 +179,5 @@ def _on_data(p: Tensor, data: Tensor, is_assigned: bool) -> None:
             writes.note(p, data, is_assigned)
     elif _waiting_weights and not (holding.calls.is_busy or compat.in_backward()):
         if holding.is_on_script_thread() and _is_from_script():
-            if any([each.note_use(p) for each in _waiting_weights]):
-                holding.release("a use of a weight's `.data`")
+            for each in list(_waiting_weights):
+                each.note_use(p, data, is_assigned)

@@ -16,9 +16,15 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import get_gradient_edge, saved_tensors_hooks
 
+from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns.in_call.logits import reductions, rules
-from seqsync.torch._models.turns.in_call.logits.tensor import TermTensor, as_plain, gradients_of
+from seqsync.torch._models.turns.in_call.logits.tensor import (
+    TermTensor,
+    as_plain,
+    gradients_of,
+    is_deferred,
+)
 from seqsync.torch._models.turns.in_call.logits.terms import Linear
 from seqsync.torch._sharded.logits import head_chunks
 from seqsync.torch._sharded.logits.head_chunks import Transform
@@ -48,6 +54,35 @@ def defer(steps: Sequence[Transform], operands: Sequence[Tensor]) -> Tensor:
 def computed(x: Tensor) -> Tensor:
     """Returns deferred logits as a plain tensor that shares their memory, and any other as is."""
     return as_plain(x, "a use as a plain tensor")
+
+
+def padded(
+    pad: Callable[..., Any], values: Any, dim: int = 0, pad_index: int = 0, pad_first: bool = False
+) -> Any:
+    """Returns `pad(values, ...)` of accelerate, in which deferred logits stay deferred.
+
+    It pads their positions in their place, and so makes the same collectives.
+    """
+    deferred = {
+        path: x for path, x in tensors_of([values]).items() if is_deferred(x) and dim < x.ndim - 1
+    }
+
+    def positions(path: str, x: Tensor) -> Tensor:
+        if path not in deferred:
+            return x
+        sizes = [size if axis == dim else 1 for axis, size in enumerate(x.shape)]
+        return torch.arange(x.shape[dim], device=x.device).view(sizes) + pad_index + 1
+
+    def rows(path: str, numbers: Tensor) -> Tensor:
+        if path not in deferred:
+            return numbers
+        index = (numbers.flatten() - pad_index - 1).clamp(min=0)
+        return deferred[path][(*[slice(None)] * dim, index)].masked_fill(
+            numbers == pad_index, pad_index
+        )
+
+    (stand_ins,) = map_tensors([values], positions)
+    return map_tensors([pad(stand_ins, dim, pad_index, pad_first)], rows)[0]
 
 
 class _Head(torch.autograd.Function):

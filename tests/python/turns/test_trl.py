@@ -1,0 +1,225 @@
+"""Each trainer of TRL has the weights and all logs of its plain run under SEQSYNC_SPLIT."""
+
+import functools
+import importlib
+import os
+
+import datasets
+import pytest
+import tokenizers
+import torch.distributed as dist
+import transformers
+from test_integrations import LENGTHS, SGD, lora, trl_parts
+from tiny_models import tiny
+from versions import needs
+
+import seqsync.torch
+from turns.support import launch as launch
+from turns.test_trainer import EVALUATING, compare, trained
+
+pytestmark = [pytest.mark.slow, pytest.mark.thorough]
+
+TEMPLATE = "{% for x in messages %}{{ x.content }} {% endfor %}"
+SAMPLING = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2}
+SAMPLING |= {"num_generations": 4, "max_completion_length": 20}
+
+
+def other_model():
+    return tiny(initializer_range=0.05)
+
+
+def reward(completion_ids, **_):
+    return [float(sum(ids)) for ids in completion_ids]
+
+
+def texts(dataset):
+    return dataset(text=LENGTHS)
+
+
+def prompts(dataset):
+    return dataset(prompt=LENGTHS)
+
+
+def pairs(dataset):
+    return dataset(prompt=LENGTHS[:12], chosen=LENGTHS[1:], rejected=LENGTHS[:0:-1])
+
+
+def judged(dataset):
+    answers = dataset(prompt=LENGTHS[:12], completion=LENGTHS[1:])
+    return answers.add_column("label", [i % 3 == 0 for i in range(12)])
+
+
+def dialogues(dataset):
+    rows = dataset(user=LENGTHS[:12], assistant=LENGTHS[1:])
+    turns = [[{"role": role, "content": text} for role, text in row.items()] for row in rows]
+    return datasets.Dataset.from_dict({"messages": turns})
+
+
+def with_context(dataset):
+    return dataset(prompt=LENGTHS[:12], privileged_context=LENGTHS[1:])
+
+
+def classifier():
+    config = tiny().config
+    config.num_labels = 1
+    config.pad_token_id = 0
+    transformers.set_seed(0)
+    return transformers.LlamaForSequenceClassification(config)
+
+
+def of_bytes():
+    """Some trainers align the texts of two tokenizers."""
+    letters = {letter: i for i, letter in enumerate(["p", "b", "e", *"wĠ0123456789"])}
+    letters |= {f"<{i}>": i for i in range(len(letters), 97)}
+    inner = tokenizers.Tokenizer(tokenizers.models.BPE(letters, []))
+    inner.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    inner.decoder = tokenizers.decoders.ByteLevel()
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=inner, pad_token="p", eos_token="e"
+    )
+
+
+def run(folder, name, data, options=(), home="trl", new_model=tiny, **makers):
+    """`makers` return further arguments of the trainer."""
+    os.environ["TRL_EXPERIMENTAL_SILENCE"] = "1"
+    module = importlib.import_module(home)
+    tokenizer, dataset = trl_parts()
+    tokenizer = of_bytes() if data is dialogues else tokenizer
+    tokenizer.chat_template = TEMPLATE
+    options = SGD | {"max_steps": 2, "ddp_find_unused_parameters": False} | dict(options)
+    arguments = {key: make() for key, make in makers.items()}
+    arguments["model"] = new_model()
+    for key in arguments.keys() & {"model", "teacher_model"}:  # some load them again by name
+        arguments[key].config.name_or_path = path = str(folder / key)
+        if dist.get_rank() == 0:
+            arguments[key].save_pretrained(path)
+            tokenizer.save_pretrained(path)
+    dist.barrier()
+    if "eval_strategy" in options:
+        arguments["eval_dataset"] = data(dataset)
+    config = getattr(module, f"{name}Config")(str(folder), **options)
+    trainer = getattr(module, f"{name}Trainer")(
+        args=config, train_dataset=data(dataset), processing_class=tokenizer, **arguments
+    )
+    return trained(trainer)
+
+
+def case(name, data, options=(), **others):
+    return functools.partial(run, name=name, data=data, options=options, **others)
+
+
+def experimental(home, name, data, options=(), **others):
+    return case(name, data, options, home=f"trl.experimental.{home}", **others)
+
+
+REWARDED = {"reward_funcs": lambda: reward}
+TAUGHT = {"teacher_model": other_model}
+PAIRED = {"per_device_train_batch_size": 2}
+USUAL = {
+    "SFT": case("SFT", texts, EVALUATING | {"gradient_accumulation_steps": 2}, peft_config=lora),
+    "DPO": case("DPO", pairs, EVALUATING, ref_model=other_model),
+    "GRPO": case("GRPO", prompts, SAMPLING | {"top_entropy_quantile": 0.3}, **REWARDED),
+}
+OTHERS = {
+    "SFT, smoothed": case("SFT", texts, {"label_smoothing_factor": 0.1}),
+    "DPO, LoRA": case("DPO", pairs, {"ld_alpha": 0.5}, peft_config=lora),
+    "DPO, dropout": case("DPO", pairs, {"disable_dropout": False}, ref_model=other_model),
+    "GRPO, KL": case("GRPO", prompts, SAMPLING | {"beta": 0.1}, peft_config=lora, **REWARDED),
+    "RLOO": case("RLOO", prompts, SAMPLING, peft_config=lora, **REWARDED),
+    "Reward": case("Reward", pairs, EVALUATING, new_model=classifier),
+    "KTO": case("KTO", judged, PAIRED, ref_model=other_model),
+    "Distillation": case(
+        "Distillation",
+        prompts,
+        {"gradient_accumulation_steps": 2, "max_completion_length": 12},
+        **TAUGHT,
+    ),
+}
+EXPERIMENTAL = {
+    "CPO": experimental("cpo", "CPO", pairs),
+    "ORPO": experimental("orpo", "ORPO", pairs),
+    "GKD": experimental("gkd", "GKD", dialogues, {"max_new_tokens": 12}, **TAUGHT),
+    "GOLD": experimental("gold", "GOLD", dialogues, {"max_completion_length": 12}, **TAUGHT),
+    "IWOPD": experimental("iw_opd", "IWOPD", dialogues, {"max_completion_length": 12}, **TAUGHT),
+    "GMPO": experimental("gmpo", "GMPO", prompts, SAMPLING, **REWARDED),
+    "OnlineDPO": experimental(
+        "online_dpo",
+        "OnlineDPO",
+        prompts,
+        {"max_new_tokens": 12},
+        ref_model=other_model,
+        **REWARDED,
+    ),
+    "SDFT": experimental("sdft", "SDFT", with_context, SAMPLING),
+    "SDPO": experimental("sdpo", "SDPO", with_context, SAMPLING, **REWARDED),
+}
+
+
+def of_all(cases, folder):
+    return {name: each(folder) for name, each in cases.items()}
+
+
+@pytest.fixture(autouse=True)
+def imported():
+    for kind in ("sft", "dpo", "grpo"):
+        importlib.import_module(f"trl.trainer.{kind}_trainer")
+
+
+@pytest.mark.oldest
+def test_the_usual_trainers(launch, tmp_path):
+    launch(compare, functools.partial(of_all, USUAL), tmp_path)
+
+
+@needs("trl", "1.20", "these trainers")
+@pytest.mark.parametrize("cases", [OTHERS, EXPERIMENTAL], ids=["stable", "experimental"])
+def test_the_other_trainers(launch, tmp_path, cases):
+    launch(compare, functools.partial(of_all, cases), tmp_path)
+
+
+@needs("trl", "1.20", "the fused head")
+def test_sft_and_dpo_need_no_replay(launch, tmp_path):
+    cases = {name: (USUAL | OTHERS)[name] for name in ("SFT", "DPO, LoRA")}
+    lines, _ = launch(compare, functools.partial(of_all, cases), tmp_path)
+    assert lines and not any("repeats" in line for line in lines)
+
+
+def with_subclass_of_sft(folder):
+    import trl
+
+    class Balanced(trl.SFTTrainer):
+        def compute_loss(self, model, inputs, **options):
+            loss = super().compute_loss(model, inputs, **options)
+            return loss * loss.detach() / self.accelerator.gather(loss.detach()).max()
+
+    tokenizer, dataset = trl_parts()
+    config = trl.SFTConfig(str(folder), **SGD | {"max_steps": 2})
+    trainer = Balanced(tiny(), config, train_dataset=texts(dataset), processing_class=tokenizer)
+    return {"subclass": trained(trainer)}
+
+
+def test_a_subclass_is_not_trusted_for_its_ancestor(launch, tmp_path):
+    launch(compare, with_subclass_of_sft, tmp_path)
+
+
+def with_precomputed_reference(folder):
+    import trl
+
+    tokenizer, dataset = trl_parts()
+    saved = folder / f"pairs {os.environ.get('SEQSYNC_SPLIT')}"  # beside which TRL caches scores
+    arguments = trl.DPOConfig(str(folder), **SGD, precompute_ref_log_probs=True)
+    with arguments.main_process_first():
+        if not saved.exists():
+            pairs(dataset).save_to_disk(saved)
+    reference = other_model()
+    data = datasets.load_from_disk(saved)
+    trainer = trl.DPOTrainer(
+        tiny(), reference, arguments, train_dataset=data, processing_class=tokenizer
+    )
+
+    results = trained(trainer, models=[trainer.model])
+    assert "SEQSYNC_SPLIT" not in os.environ or seqsync.torch.explain(reference).split_calls
+    return {"precomputed": results}
+
+
+def test_the_precomputed_scores_of_dpo_are_split(launch, tmp_path):
+    launch(compare, with_precomputed_reference, tmp_path)
