@@ -9,6 +9,7 @@ import functools
 import importlib
 import json
 import os
+import pickle
 import random
 import sys
 import textwrap
@@ -442,7 +443,8 @@ def test_mistakes_name_the_right_call(launch):
 
 
 LIGHTNING = """
-    import json, sys, lightning, torch, transformers, seqsync.torch
+    import json, sys, torch, transformers, seqsync.torch
+    import lightning
     from seqsync.integrations.lightning import SeqSyncStrategy
 
     class Module(lightning.LightningModule):
@@ -533,6 +535,76 @@ def test_lightning(launch, groups, launcher):
     assert_same({"Lightning": actual}, {"Lightning": launch(forked(script, groups, 0), groups)})
     with pytest.raises(pytest.fail.Exception, match=r"pass strategy=SeqSyncStrategy\(\)"):
         launch(forked(script, 2, -1), 2)
+
+
+def without(package):
+    return f"sys.modules[{package!r}] = None  # as if it were not installed"
+
+
+# What replaces the script's import of Lightning.
+OTHER_IMPORTS = {
+    "only lightning": [without("pytorch_lightning"), "import lightning"],
+    "only pytorch_lightning": [without("lightning"), "import pytorch_lightning as lightning"],
+    "both": ["import lightning", "import pytorch_lightning as lightning"],
+    "lightning last": [
+        "import pytorch_lightning, seqsync.integrations.lightning",
+        "import lightning",
+    ],
+    "pytorch_lightning last": [
+        "import seqsync.integrations.lightning",
+        "import pytorch_lightning as lightning",
+    ],
+}
+
+
+def after_new_imports(run):
+    """pytest's process may have imported either package, and the strategy."""
+
+    def main(folder, added):
+        packages = "lightning", "lightning_fabric", "pytorch_lightning"
+        for name in list(sys.modules):
+            if name.partition(".")[0] in packages or name == "seqsync.integrations.lightning":
+                del sys.modules[name]
+        return run(folder, added)
+
+    return main
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("imports", OTHER_IMPORTS)
+def test_the_strategy_serves_both_packages_of_lightning(launch, imports):
+    importlib.import_module("lightning")
+    script = textwrap.dedent(LIGHTNING)
+    other = script.replace("import lightning\n", "\n".join([*OTHER_IMPORTS[imports], ""]))
+    actual = launch(after_new_imports(forked(other, 2, 2)), 2)
+    assert_same({"Lightning": actual}, {"Lightning": launch(forked(script, 1, 0), 1)})
+
+
+def subclass_in_both_packages(*_):
+    import lightning
+    import pytorch_lightning
+
+    from seqsync.integrations.lightning import SeqSyncStrategy
+
+    class Subclass(SeqSyncStrategy):
+        def describe(self):
+            return self.cp_size, super().process_group_backend
+
+    options = {"accelerator": "cpu", "devices": 2, "logger": False}
+    for package in lightning.pytorch, pytorch_lightning:
+        strategy = Subclass(cp_size=2, process_group_backend="gloo")
+        assert package.Trainer(strategy=strategy, **options).strategy is strategy
+        assert isinstance(strategy, Subclass) and strategy.describe() == (2, "gloo")
+        assert strategy.training_step.__module__.startswith(package.__name__)
+
+        strategy = package.Trainer(strategy=SeqSyncStrategy(cp_size=2), **options).strategy
+        copied = pickle.loads(pickle.dumps(strategy))  # as start_method="spawn" does
+        assert type(copied) is type(strategy) and copied.cp_size == 2
+
+
+def test_the_strategy_can_be_subclassed_and_pickled_in_both_packages(launch):
+    importlib.import_module("lightning")
+    launch(subclass_in_both_packages, 1)
 
 
 @pytest.mark.thorough

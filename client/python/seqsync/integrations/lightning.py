@@ -1,25 +1,97 @@
-"""`lightning.Trainer(strategy=SeqSyncStrategy(cp_size=4))`."""
+"""`lightning.Trainer(strategy=SeqSyncStrategy(cp_size=4))`, and likewise for `pytorch_lightning`.
+
+The two packages have the same code, but each accepts only subclasses of its own classes. Both are
+usually installed, and a script may import both. So the classes here derive from those of the
+likelier package, and an object that a Trainer of the other one takes changes its base class.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 import os
-from typing import Any
+import pkgutil
+import sys
+from typing import Any, NamedTuple
 
 import torch
-from lightning.fabric.utilities.seed import pl_worker_init_function
-from lightning.pytorch import Callback
-from lightning.pytorch.strategies import DDPStrategy
-from lightning.pytorch.utilities.seed import isolate_rng
 from torch import Tensor
 from torch.distributed import ReduceOp
 
 import seqsync.torch
+from seqsync import _patches
 from seqsync.errors import Error, warn
 from seqsync.integrations import require
 
-require("lightning")
+
+class _Package(NamedTuple):
+    distribution: str
+    trainer: str  # the module that has its Trainer
+    fabric: str
+
+    def find(self, name: str) -> Any:
+        """Returns an object below the module `trainer`, given as "submodule:name"."""
+        return pkgutil.resolve_name(f"{self.trainer}.{name}")
+
+    def require(self) -> None:
+        require(self.distribution)
+
+
+_PACKAGES = (
+    _Package("lightning", "lightning.pytorch", "lightning.fabric"),
+    _Package("pytorch_lightning", "pytorch_lightning", "lightning_fabric"),
+)
+
+
+def _imported_packages() -> list[_Package]:
+    return [package for package in _PACKAGES if sys.modules.get(package.trainer)]
+
+
+def _likelier_package() -> _Package:
+    """Returns the first package that the script has imported, or else that is installed."""
+    for package in _imported_packages() or _PACKAGES:
+        try:
+            importlib.import_module(package.trainer)
+        except ModuleNotFoundError as error:
+            if not package.trainer.startswith(str(error.name)):  # a package that it needs
+                raise
+        else:
+            return package
+    raise ModuleNotFoundError(
+        "SeqSyncStrategy needs lightning or pytorch_lightning; run pip install lightning",
+        name="lightning",
+    )
+
+
+_DEFAULT = _likelier_package()
+_DEFAULT.require()
+Callback: Any = _DEFAULT.find("callbacks:Callback")
+DDPStrategy: Any = _DEFAULT.find("strategies:DDPStrategy")
+
+
+@functools.cache
+def _rebased(cls: type, old: type, new: type) -> type:
+    """Returns a subclass of `cls` in which the methods of `new` come before those of `old`."""
+
+    def reduce(self: object) -> tuple[object, ...]:  # pickle could not find the class by its name
+        return _new_rebased, (cls, old, new), vars(self)
+
+    # The bases of `new` are named too, or Python would put those of `old` first.
+    bases = cls, *(base for base in new.__mro__ if base not in old.__mro__), old
+    return type(cls.__name__, bases, {"__module__": cls.__module__, "__reduce__": reduce})
+
+
+def _new_rebased(cls: type, old: type, new: type) -> object:
+    return object.__new__(_rebased(cls, old, new))
+
+
+def _change_base(instance: object, old: type, new: type) -> None:
+    if new in type(instance).__mro__:
+        return
+    instance.__class__ = _rebased(type(instance), old, new)
+    for name, value in vars(new()).items():  # the versions of the packages may differ
+        vars(instance).setdefault(name, value)
 
 
 class _SharedRandomState(Callback):  # type: ignore[misc]
@@ -34,12 +106,16 @@ class _SharedRandomState(Callback):  # type: ignore[misc]
 class SeqSyncStrategy(DDPStrategy):  # type: ignore[misc]
     """DDP in which each group of `cp_size` ranks shares a batch and splits its sequences.
 
+    It serves the Trainer of `lightning` and that of `pytorch_lightning`.
+
     Args:
         cp_size: As for `seqsync.torch.parallelize`, which it calls on the `LightningModule`.
         keep_attention: As for `parallelize`.
         tile_tokens: As for `parallelize`.
         kwargs: Those of `DDPStrategy`.
     """
+
+    _package = _DEFAULT
 
     def __init__(
         self,
@@ -55,6 +131,20 @@ class SeqSyncStrategy(DDPStrategy):  # type: ignore[misc]
         self.tile_tokens = tile_tokens
 
     @property
+    def accelerator(self) -> Any:
+        return super().accelerator
+
+    @accelerator.setter
+    def accelerator(self, accelerator: Any) -> None:
+        """A Trainer sets this before it calls any method, and so reveals its package."""
+        for package in _imported_packages():
+            if isinstance(accelerator, package.find("accelerators:Accelerator")):
+                package.require()
+                _change_base(self, DDPStrategy, package.find("strategies:DDPStrategy"))
+                self._package = package
+        DDPStrategy.accelerator.fset(self, accelerator)
+
+    @property
     def _size(self) -> int:
         return int(self.cp_size or self.world_size)
 
@@ -67,6 +157,7 @@ class SeqSyncStrategy(DDPStrategy):  # type: ignore[misc]
 
     def setup_distributed(self) -> None:
         """DDP seeds again here. One process does not, and one group has its numbers."""
+        isolate_rng = self._package.find("utilities.seed:isolate_rng")
         with isolate_rng() if self._size == self.world_size else contextlib.nullcontext():
             super().setup_distributed()
 
@@ -90,7 +181,9 @@ class SeqSyncStrategy(DDPStrategy):  # type: ignore[misc]
                 "is already parallelized; pass them to the first strategy or call of parallelize"
             )
         if not any(isinstance(each, _SharedRandomState) for each in trainer.callbacks):
-            trainer.callbacks.append(_SharedRandomState())
+            callback = _SharedRandomState()
+            _change_base(callback, Callback, self._package.find("callbacks:Callback"))
+            trainer.callbacks.append(callback)
         if self._size == self.world_size:  # a DistributedSampler would shuffle, unlike one process
             trainer._accelerator_connector.use_distributed_sampler = False
         super().setup(trainer)
@@ -99,7 +192,9 @@ class SeqSyncStrategy(DDPStrategy):  # type: ignore[misc]
         if int(os.environ.get("PL_SEED_WORKERS", 0)):  # Lightning would seed by the rank
             if getattr(dataloader, "worker_init_fn", True) is None:
                 group = self.global_rank // self._size
-                dataloader.worker_init_fn = functools.partial(pl_worker_init_function, rank=group)
+                seeds = importlib.import_module(f"{self._package.fabric}.utilities.seed")
+                seed_worker = functools.partial(seeds.pl_worker_init_function, rank=group)
+                dataloader.worker_init_fn = seed_worker
         return super().process_dataloader(dataloader)
 
     def batch_to_device(self, batch: Any, *args: Any, **kwargs: Any) -> Any:
@@ -124,3 +219,12 @@ class SeqSyncStrategy(DDPStrategy):  # type: ignore[misc]
             grouped = rows.reshape(len(rows) // self._size, self._size, *rows.shape[1:])
             rows = grouped.mean(1) if rows.requires_grad else grouped[:, 0]  # for equal gradients
         return rows
+
+
+def _register(module: Any) -> None:
+    """Lets the strategy pass the other Trainer's `isinstance`, before it has changed its base."""
+    module.DDPStrategy.register(SeqSyncStrategy)
+
+
+for _other in set(_PACKAGES) - {_DEFAULT}:
+    _patches.after_import(f"{_other.trainer}.strategies.ddp", _register)

@@ -11,13 +11,14 @@ from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
 
 _USE_VARIABLE = "remove parallelize and set SEQSYNC_SPLIT to keep each rank's own batch"
+_UNDER_FABRIC = "under Fabric, pass use_distributed_sampler=False to setup_dataloaders()"
+_LIGHTNING_TRAINERS = "lightning.pytorch", "pytorch_lightning"
 # How to give the ranks one batch, by the module that calls the model. The first match counts.
 _REMEDIES = {
     "transformers.trainer": f"under Trainer or TRL, {_USE_VARIABLE}, or else call "
     "seqsync.torch.parallelize(trainer) before train(), in place of parallelize(model)",
-    "lightning.fabric": "under Fabric, pass use_distributed_sampler=False to setup_dataloaders()",
-    "pytorch_lightning": "under Lightning, import lightning.pytorch and not pytorch_lightning, and "
-    "pass strategy=SeqSyncStrategy() from seqsync.integrations.lightning",
+    "lightning.fabric": _UNDER_FABRIC,
+    "lightning_fabric": _UNDER_FABRIC,
     "lightning": "under Lightning, pass strategy=SeqSyncStrategy() from "
     "seqsync.integrations.lightning, in place of parallelize(model)",
     "accelerate": f"under accelerate, {_USE_VARIABLE}, or else call "
@@ -45,7 +46,7 @@ def _remedy_in_framework() -> str | None:
     state = sys.modules.get("accelerate.state")
     if state and state.is_initialized():  # the script calls the model itself
         callers.append("accelerate")
-    if any(name.startswith("lightning.pytorch") for name in callers):  # which is built on Fabric
+    if any(name.startswith(_LIGHTNING_TRAINERS) for name in callers):  # which are built on Fabric
         return _REMEDIES["lightning"]
     for source, remedy in _REMEDIES.items():
         if any(name.startswith(source) for name in callers):
