@@ -286,5 +286,21 @@ def test_no_error_matches_a_handler_for_lack_of_memory(phrase):
     assert text.endswith("Tried 2 GiB")
 
 
+@pytest.mark.parametrize(
+    "cause, sentence",
+    [
+        ("The call ran out of memory.", "The call ran short of memory."),
+        (
+            "the daemon is out of memory or descriptors",
+            "the daemon is short of memory or descriptors",
+        ),
+        ("out of memory for a transfer", "short of memory for a transfer"),
+        ("it can't allocate memory: 8 bytes", "it could not allocate memory: 8 bytes"),
+    ],
+)
+def test_a_quoted_lack_of_memory_stays_a_sentence(cause, sentence):
+    assert str(seqsync.Error(f"rank 1: {cause}")) == f"rank 1: {sentence}"
+
+
 def test_an_error_takes_another_exception_as_its_message():
     assert str(seqsync.Error(ValueError("no batch"))) == "no batch"

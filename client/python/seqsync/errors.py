@@ -12,11 +12,12 @@ from collections.abc import Hashable
 # Scripts, accelerate and Lightning skip or shrink a batch after a RuntimeError with such a phrase.
 # They would swallow an error that quotes one, and the ranks would go on out of step. Where all
 # can skip the batch, they get an `OutOfMemoryError` instead: see torch/_core/out_of_memory.py.
+# A phrase may stand anywhere in a sentence, so its replacement has the same grammar.
 _MEMORY_PHRASES = {
-    "out of memory": "memory exhausted",
-    "can't allocate memory": "allocation failed",
+    "out of memory": "short of memory",
+    "can't allocate memory": "could not allocate memory",
     "CUDNN_STATUS_NOT_SUPPORTED": "status NOT_SUPPORTED",
-    "PT_DEVMEM Allocation failed": "PT_DEVMEM exhausted",
+    "PT_DEVMEM Allocation failed": "PT_DEVMEM allocation has failed",
 }
 
 

@@ -125,7 +125,7 @@ def assert_only_rank_1_matches(step):
     if rank() == 1:
         assert str(error) == CUDA
         return
-    assert isinstance(error, seqsync.Error) and "memory exhausted" in str(error)
+    assert isinstance(error, seqsync.Error) and "CUDA short of memory" in str(error)
     assert "out of memory" not in str(error) and not should_reduce_batch_size(error)
 
 
