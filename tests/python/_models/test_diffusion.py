@@ -5,7 +5,6 @@ import math
 import diffusers
 import pytest
 import torch
-from diffusers.models.attention_dispatch import dispatch_attention_fn
 from parity import assert_close, assert_same_gradients, error, gradient, pair
 from torch import nn
 from torch.nn import functional as F
@@ -213,6 +212,9 @@ class Dropping:
     def __call__(
         self, attn, hidden_states, encoder_hidden_states, attention_mask, image_rotary_emb
     ):
+        # older_libraries.py imports this file with a diffusers that has no such module.
+        from diffusers.models.attention_dispatch import dispatch_attention_fn
+
         streams = [x for x in (encoder_hidden_states, hidden_states) if x is not None]
         x = torch.cat(streams, 1)
         out = dispatch_attention_fn(

@@ -72,6 +72,42 @@ def test_wrappers_and_a_later_forward_get_the_global_batch(ranks):
     ranks(wrappers)
 
 
+def lend_forward(model, calls):
+    """Runs a loss through the model's wrappers as TRL does, in the place of `forward`."""
+    real = model.forward
+
+    def loss_once(tokens):
+        model.forward = real
+        calls.append(None)
+        return model(input_ids=tokens, labels=tokens).loss
+
+    model.forward = loss_once
+    return real
+
+
+def forward_for_one_call(calls_of_step):
+    model, reference = pair(tiny())
+    ids = text(1, 60)["input_ids"]
+    for each in model, reference:
+        calls = []
+        real = lend_forward(each, calls)
+        each(tokens=ids).backward()
+        assert each.forward == real
+        each(input_ids=ids, labels=ids).loss.backward()
+        assert len(calls) == (calls_of_step if each is model else 1)
+    assert_same_gradients(model, reference)
+    assert explain(model).split_share > 0.9
+
+    lasting = replace_forward(model).forward
+    model(input_ids=ids, labels=ids)
+    assert model.forward is lasting
+
+
+@pytest.mark.parametrize("verify, calls_of_step", [("0", 1), ("1", 3)])
+def test_a_forward_that_puts_the_real_one_back_runs_for_one_call(ranks, verify, calls_of_step):
+    ranks(forward_for_one_call, calls_of_step, env={"SEQSYNC_VERIFY": verify})
+
+
 def unsplit_beside_a_step():
     model = parallelize(tiny())
     batch = text(1, 40, right=(0,))

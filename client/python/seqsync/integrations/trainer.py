@@ -10,6 +10,7 @@ from importlib.metadata import version
 from typing import Any
 
 import torch
+from packaging.version import Version  # which transformers needs
 from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback
 
@@ -23,6 +24,7 @@ from seqsync.integrations.generation import split_predictions, split_rollouts
 from seqsync.integrations.max_steps import MaxStepsCheck
 
 _MODELS = "model", "ref_model", "teacher_model"
+_OLDEST = "4.57"  # of transformers
 
 
 def attach(trainer: Any, **options: Any) -> None:
@@ -45,6 +47,7 @@ def attach(trainer: Any, **options: Any) -> None:
 
 def adapt(trainer: Any, parallelize: Callable[[nn.Module], object]) -> None:
     """Calls `parallelize` for each model of `trainer`, and makes the trainer count groups."""
+    _refuse_older_transformers(trainer)
     args = trainer.args
     accelerator = trainer.accelerator
     sources = [base.__module__ for base in trl.bases_of(trainer)]
@@ -81,6 +84,18 @@ def adapt(trainer: Any, parallelize: Callable[[nn.Module], object]) -> None:
     if size > 1:
         trainer.add_callback(_LossScaleCheck(trainer))
         trainer.add_callback(MaxStepsCheck(size))
+
+
+def _refuse_older_transformers(trainer: Any) -> None:
+    """An older Trainer counts its batches and tokens in other methods than `adapt` replaces."""
+    installed = version("transformers")
+    if Version(installed).release >= Version(_OLDEST).release:
+        return
+    raise UnsupportedError(
+        f"SEQSYNC_CP_SIZE and parallelize(trainer) need transformers {_OLDEST} or later, but "
+        f"{type(trainer).__name__} runs on {installed}; set SEQSYNC_SPLIT instead, "
+        f"or run pip install 'transformers>={_OLDEST}'"
+    )
 
 
 class _LossScaleCheck(TrainerCallback):  # type: ignore[misc]

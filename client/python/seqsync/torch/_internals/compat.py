@@ -20,6 +20,7 @@ from seqsync._patches import patched
 from seqsync.torch._internals import private_names, versions
 from seqsync.torch._internals.versions import check_version as check_version
 from seqsync.torch._internals.versions import has_version as has_version
+from seqsync.torch._internals.versions import is_supported as is_supported
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -8,6 +8,7 @@ import sys
 
 from seqsync.errors import UnsupportedError, warn
 
+# The models of an older transformers or diffusers are split like any other module.
 OLDEST = {"torch": "2.4", "transformers": "4.57", "diffusers": "0.35"}
 NEWEST_TESTED = {"torch": "2.16", "transformers": "5.27"}  # as in tests/python/constraints.txt
 
@@ -21,9 +22,14 @@ def has_version(library: str, version: str) -> bool:
     return _major_and_minor(sys.modules[library].__version__) >= _major_and_minor(version)
 
 
+def is_supported(library: str) -> bool:
+    """Whether the imported `library` is at least the oldest version that seqsync knows."""
+    return has_version(library, OLDEST[library])
+
+
 def require_oldest(library: str) -> None:
-    version = OLDEST[library]
-    if not has_version(library, version):
+    if not is_supported(library):
+        version = OLDEST[library]
         raise UnsupportedError(
             f"seqsync needs {library} {version} or later, but {sys.modules[library].__version__} "
             f"is installed; run pip install '{library}>={version}'"

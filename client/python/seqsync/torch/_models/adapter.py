@@ -82,6 +82,8 @@ def family_of(module: nn.Module) -> Family:
     base = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", None)
     if base is None or not isinstance(module, base):
         return _ANY_MODEL
+    if not compat.is_supported("transformers"):  # its masks and attention have other interfaces
+        return _ANY_MODEL
     compat.check_version("transformers")
     from seqsync.torch._models.transformers.family import TRANSFORMERS
 
@@ -164,8 +166,16 @@ def _keep_wrapped(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         adapter.follow_copy(module)
     if _is_lightning_step(module) or is_wrapped(module, enter):
         return (yield args, kwargs)
-    with patched(module, "forward", wrapped(module, enter)):
+    replacement = vars(module).get("forward")
+    temporary = vars(module)["forward"] = wrapped(module, enter)
+    try:
         return (yield args, kwargs)
+    finally:
+        # A replacement that is meant for one call, as TRL's, has put the real `forward` back.
+        if vars(module).get("forward") is temporary:
+            del vars(module)["forward"]
+            if replacement is not None:
+                vars(module)["forward"] = replacement
 
 
 def _is_lightning_step(module: nn.Module) -> bool:

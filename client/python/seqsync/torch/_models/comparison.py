@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import owners, replicas, streams
 from seqsync.torch._core.context import Context
@@ -385,7 +386,8 @@ def step_of_call(
 def call_on_copies(module: nn.Module, args: Args, kwargs: Kwargs) -> object:
     """Calls `module`, which may change its inputs in place, on copies of them."""
     copied_args, copied_kwargs = map_tensors((args, kwargs), lambda _, x: whole(x).clone())
-    return module.forward(*copied_args, **copied_kwargs)
+    with patched(module, "forward", module.forward):  # which may replace itself when it is called
+        return module.forward(*copied_args, **copied_kwargs)
 
 
 def _loss_of_outputs(outputs: dict[str, Tensor], mask: object) -> Tensor:
