@@ -44,7 +44,8 @@ IMPORTS = {
     "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._elastic torch._samples",
 }
 USE_PRIVATE_TORCH = [
-    f"torch._internals.{name}" for name in ("compat", "dynamo", "dynamo_nodes", "symbolic")
+    f"torch._internals.{name}"
+    for name in ("compat", "dynamo", "dynamo_loops", "dynamo_nodes", "symbolic")
 ]
 FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
@@ -57,10 +58,10 @@ FOREIGN = {
     "torch._models.compiled_layers": "_z3_leaf",
     "torch._models.wrap": "_gradient_checkpointing_func",
     "torch._models.turns.in_call": "_getframe _replace _running_engine_backward",
+    "torch._models.turns.collectives": "_getframe",
     "torch._models.frameworks": "_is_accelerate_prepared",
     "integrations.collectives": "_getframe",
-    "integrations.split": "_optimizers _prepare_inputs _get_num_items_in_batch _exit",
-    "integrations.trl": "_step _total_train_tokens _metrics",
+    "integrations.split": "_metrics",
     "integrations.lightning": "_accelerator_connector",
     "integrations.accelerate": "_is_accelerate_prepared",
     "torch._core.experts": "_is_expert_parallel _mesh_manager",
@@ -137,8 +138,8 @@ def import_faults(module, tree):
                     yield f"imports the private name {name}"
         elif name != target and within(module, "integrations"):
             allowed = ["errors", "_option_variables", "_packages", "_patches", "integrations"]
-            if within(module, "integrations.split"):  # it drives the turns step by step
-                allowed += ["torch._models.turns", "torch._core.structure", "torch._sharded.call"]
+            if within(module, "integrations.split"):  # it tells the turns what a framework does
+                allowed += ["torch._models.turns"]
             if not (target == "torch" or within(target, *allowed)):
                 yield f"imports {name}, which is not public"
         elif name != target and within(target, "torch") and not within(target, EVERYWHERE[0]):

@@ -140,7 +140,7 @@ def test_the_table_has_no_name_that_the_source_lacks():
 def has_name(path):
     """Whether the class has it, or the source of the module."""
     owner, _, name = path.rpartition(".")
-    if not isinstance(find(owner), ModuleType):
+    if not isinstance(find(owner), ModuleType) or owner.startswith("torch._C."):
         return exists(path)
     return bool(re.search(rf"\b{name}\b", inspect.getsource(importlib.import_module(owner))))
 

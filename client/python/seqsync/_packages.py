@@ -24,9 +24,10 @@ kernels             -       -            -      x          -        -
 liger_kernel        -       -            -      x          -        -
 torchao             -       -            -      x          -        -
 typing_extensions   -       -            -      x          -        -
-lightning           -       -            -      -          x        x
-lightning_fabric    -       -            -      -          x        x
-pytorch_lightning   -       -            -      -          x        x
+lightning           x       -            -      -          x        x
+lightning_fabric    x       -            -      -          x        x
+pytorch_lightning   x       -            -      -          x        x
+torchmetrics        x       -            -      -          -        -
 datasets            -       -            -      -          x        x
 tokenizers          -       -            -      -          x        x
 wandb               -       -            -      -          x        x

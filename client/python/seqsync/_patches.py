@@ -500,6 +500,17 @@ def ddp_forward(ddp: Any, join: Any, end_forward: Function, notify: Function) ->
         yield
 
 
+def ddp_arming(reducer_class: type, is_taken_over: Callable[[object], bool]) -> None:
+    """Skips a script's own arming of DDP's reducer, as in Lightning's manual optimization."""
+    original = reducer_class.prepare_for_backward  # type: ignore[attr-defined]
+
+    def prepare_for_backward(reducer: object, outputs: object) -> None:
+        if not is_taken_over(reducer):
+            original(reducer, outputs)
+
+    reducer_class.prepare_for_backward = prepare_for_backward  # type: ignore[attr-defined]
+
+
 def framework_methods(cls: type, wrappers: Mapping[str, Function]) -> None:
     """Wraps methods of DDP, FSDP2, accelerate and the like, since the script has no line for that.
 

@@ -1,5 +1,6 @@
 """Subclasses of Trainer and Lightning modules, with drawn habits, have their plain runs."""
 
+import copy
 import dataclasses
 import functools
 import importlib
@@ -123,7 +124,12 @@ class Step:
                 super().__init__()
                 self.net = net
                 self.teacher = teacher.requires_grad_(False)
+                self.average = copy.deepcopy(net).requires_grad_(False)
                 self.automatic_optimization = not is_manual
+
+            def on_before_zero_grad(self, _):
+                for p, q in zip(self.average.parameters(), net.parameters(), strict=True):
+                    p.data.lerp_(q.data, 0.5)
 
             def forward(self, x):
                 y = self.net(x)

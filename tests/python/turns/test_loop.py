@@ -165,6 +165,74 @@ def test_mistakes(launch):
     launch(_mistakes)
 
 
+class Remembering(nn.Module):
+    """As dynamic RoPE, it scales by the longest sequence so far."""
+
+    def __init__(self):
+        super().__init__()
+        self.longest = 0
+        self.register_buffer("scale", torch.ones(()), persistent=False)
+
+    def forward(self, x):
+        if x.shape[1] > self.longest:
+            self.longest = x.shape[1]
+            self.scale = torch.tensor(30 / x.shape[1])
+        return x * self.scale
+
+
+class SavesSlope(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        with torch.enable_grad():
+            leaf = x.detach().requires_grad_()
+            y = leaf * leaf.sigmoid()
+            y.sum().backward()
+        ctx.save_for_backward(leaf.grad)
+        return y.detach()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad * ctx.saved_tensors[0]
+
+
+class Swish(nn.Module):
+    def forward(self, x):
+        return SavesSlope.apply(x)
+
+
+def _layers_with_habits():
+    def run(turns):
+        torch.manual_seed(0)
+        module = nn.Sequential(nn.Linear(4, 4), Remembering(), Swish(), nn.Linear(4, 4))
+        model = DistributedDataParallel(module, broadcast_buffers=False)
+        torch.manual_seed(dist.get_rank())
+        for lengths in ((20, 60), (40, 30), (30, 70)):
+            for x in turns(model, torch.randn(1, lengths[dist.get_rank()], 4)):
+                model(x).square().mean().backward()
+        return [p.grad for p in module.parameters()], module[1].longest
+
+    torch.testing.assert_close(run(seqsync.torch.turns), run(without_turns))
+
+
+def test_a_layer_may_keep_state_or_take_its_own_derivative(launch):
+    launch(_layers_with_habits)
+
+
+def _with_collective():
+    model = DistributedDataParallel(Denoiser(has_batch_norm=True))
+    with pytest.warns(seqsync.SeqsyncWarning, match="gets the same batch") as caught:
+        for x in seqsync.torch.turns(model, torch.randn(1, 20, 4)):
+            loss = model(x).mean()
+            dist.all_reduce(loss.detach().clone())
+            loss.backward()
+    (text,) = (str(x.message) for x in caught if x.category is seqsync.SeqsyncWarning)
+    assert f"the collective at {__file__}:" in text
+
+
+def test_a_collective_inside_the_loop_gets_a_warning_with_its_line(launch):
+    launch(_with_collective)
+
+
 def _dropout():
     def count_warnings(model, batch):
         with warnings.catch_warnings(record=True) as caught:

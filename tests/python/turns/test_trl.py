@@ -150,7 +150,7 @@ EXPERIMENTAL = {
         ref_model=other_model,
         **REWARDED,
     ),
-    "SDFT": experimental("sdft", "SDFT", with_context, SAMPLING),
+    "SDFT": experimental("sdft", "SDFT", with_context, SAMPLING | {"distillation_topk": 8}),
     "SDPO": experimental("sdpo", "SDPO", with_context, SAMPLING, **REWARDED),
 }
 

@@ -420,6 +420,24 @@ def modes_of_the_script(job):
     job.train(model, loss_of)
 
 
+def default_dtype_of_the_call(job):
+    """As Lightning's "64-true" sets it."""
+
+    class Noisy(Net):
+        def forward(self, x):
+            return super().forward(x + torch.randn(WIDTH, device=x.device).float())
+
+    model = job.wrap(Noisy)
+
+    def loss_of(x, _):
+        torch.set_default_dtype(torch.float64)
+        y = model(x)
+        torch.set_default_dtype(torch.float32)
+        return error(y, x)
+
+    job.train(model, loss_of)
+
+
 def offloaded_activations(job):
     model = job.wrap()
 
@@ -522,6 +540,18 @@ def language_model(job):
     job.train(model, loss_of)
 
 
+def loss_on_padded_positions(job):
+    model = job.wrap(llama)
+
+    def loss_of(x, _):
+        ids = (x[0].T[:4] * 1000).long() % 1024
+        lengths = torch.tensor([[999], [25], [999], [10]], device=x.device)
+        mask = torch.arange(ids.shape[1], device=x.device) < lengths
+        return model(input_ids=ids, attention_mask=mask).logits.logsumexp(-1).mean()
+
+    job.train(model, loss_of, steps=2)
+
+
 def compiled(job, compile_model):
     model = compile_model(job)
     job.train(model, lambda x, step: job.gathered(error(model(x), x), step == 2))
@@ -573,7 +603,7 @@ FOR_DDP = (
     *(backbone_called_directly, all_skip_but_step, unused_weights, static_graph),
     *(communication_hook, joining, barrier_and_new_group, modes_of_the_script),
     *(teacher_and_average, static_graph_set_later, more_calls_on_one_rank),
-    checkpoint_of_the_model,
+    *(checkpoint_of_the_model, loss_on_padded_positions, default_dtype_of_the_call),
 )
 FOR_FSDP = (
     *(reentrant_checkpoints, sync_chosen_after_the_call, retained_graph, head_in_the_loss),

@@ -73,6 +73,7 @@ class Weights:
 
     def __init__(self) -> None:
         self.shapes: dict[str, tuple[int, ...]] = {}
+        self.unused: set[int] = set()  # the ids of those that the running call cannot reach
         self._stamps: dict[str, _Stamp] = {}  # of the frozen ones, when the ranks last agreed
         self._accepted: list[int] = []  # digests that have differed only by rounding
 
@@ -108,6 +109,7 @@ class Weights:
             return set()
         new = self.new(weights)
         frozen = {name: x for name, x in weights.items() if not (x.requires_grad or name in new)}
+        frozen = {name: x for name, x in frozen.items() if id(x) not in self.unused}
         parts = differences.parts_by_name(frozen)
         stamps = {name: _stamp(x, parts[name]) for name, x in frozen.items()}
         changed = {
@@ -123,7 +125,7 @@ class Weights:
             _check_equally_new(group, new)
             _check_frozen(group, frozen, digests)
             self._accepted = checksums
-        self._stamps = stamps
+        self._stamps |= stamps
         return set(differing)
 
     def _has_changed(self, name: str, x: Tensor, stamp: _Stamp, device: torch.device) -> bool:

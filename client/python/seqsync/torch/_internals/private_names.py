@@ -218,11 +218,18 @@ TURNS = Feature(
         "torch.autograd": "_engine_run_backward",
         "torch.distributed.distributed_c10d": "_new_process_group_helper",
         "torch.nn.Module()": "_modules _non_persistent_buffers_set",
-        "torch.nn.parallel.DistributedDataParallel": "_active_ddp_module _post_forward",
+        "torch.nn.parallel.DistributedDataParallel": """
+            _active_ddp_module _build_debug_param_to_name_mapping _build_params_for_reducer
+            _ddp_init_helper _post_forward""",
+        "torch.distributed": "_register_comm_hook",
+        "torch.distributed.Reducer": "_remove_autograd_hooks",
         "torch.overrides": "_get_current_function_mode_stack _pop_mode _push_mode",
         "torch.utils._python_dispatch": "_get_current_dispatch_mode_stack _pop_mode _push_mode",
     },
-    attributes={"torch.distributed.algorithms.join": "_join_config"},
+    attributes={
+        "torch.distributed.algorithms.join": "_join_config",
+        "torch.nn.parallel.distributed": "_comm_hooks",
+    },
 )
 
 PROFILER = Feature(
@@ -273,10 +280,11 @@ CAPTURE = Feature(
     },
     attributes={
         "torch._dynamo.output_graph": """
-            compiler_fn export guards input_source_to_sizes_strides root_tracer root_tx side_effects
-            tracers""",
+            compiler_fn export graph guards input_source_to_sizes_strides root_tracer root_tx
+            side_effects tracers""",
         "torch._dynamo.side_effects": "id_to_variable is_modified store_attr_mutations",
-        "torch._dynamo.symbolic_convert": "f_code f_globals f_locals import_source output",
+        "torch._dynamo.symbolic_convert": """
+            f_code f_globals f_locals import_source instruction_pointer output parent""",
         "torch._dynamo.variables.base": "as_proxy mutation_type python_type realize",
         "torch._dynamo.variables.builder": "is_tensor pass_arg_as_tensor source tx",
         "torch._dynamo.variables.misc": "fn_cls",
@@ -297,7 +305,8 @@ COMPILE = Feature(
         "torch._dynamo": """
             config.accumulated_recompile_limit config.assume_static_by_default
             config.patch config.recompile_limit config.suppress_errors convert_frame._compile
-            exc.Unsupported source.LocalSource""",
+            exc.Unsupported source.LocalSource symbolic_convert.InstructionTranslatorBase.step
+            types.ConvertFrameReturn types.FrameAction types.FrameExecStrategy""",
         "torch._dynamo.guards.GuardBuilder": """
             DICT_NOT_CONTAINS EMPTY_NN_MODULE_HOOKS_DICT ID_MATCH SEQUENCE_LENGTH""",
         "torch._dynamo.variables": """

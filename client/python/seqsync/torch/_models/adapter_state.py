@@ -85,6 +85,10 @@ class AdapterState:
         _, group_count = self.context.runtime.groups
         return group_count > 1
 
+    def is_asked_for(self, module: nn.Module) -> bool:
+        """Returns whether all ranks are known to make the running call of this submodule."""
+        return False
+
     def comparable(self, inputs: Inputs) -> Inputs:
         """Returns the `inputs` of a call in the form in which the ranks must have equal ones."""
         return inputs

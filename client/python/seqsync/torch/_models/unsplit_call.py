@@ -38,7 +38,7 @@ _IN_BLOCK = "inside `with seqsync.torch.split(model):`"
 
 def reason_for_submodule(adapter: AdapterState, module: nn.Module, inputs: Inputs) -> str | None:
     """Returns the reason to run a direct call of a submodule whole, or None to split it."""
-    if block.covering(module):
+    if block.covering(module) or adapter.is_asked_for(module):
         return None
     name = type(module).__name__
     is_recomputed = compat.in_backward()

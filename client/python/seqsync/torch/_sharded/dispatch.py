@@ -167,7 +167,7 @@ def dispatch(
         if result is not _NOTHING_IS_SPLIT:
             return result
 
-    op.writes = writes or kwargs.get("inplace") is True
+    op.writes = writes | (kwargs.get("inplace") is True)
     op.call.operator = name
     targets = written_tensors(op) if op.writes or kwargs else []
     if is_bypassed():

@@ -52,6 +52,7 @@ class OperandLog:
     def __init__(self) -> None:
         self.entries: list[LoggedOperator] = []
         self.summaries: list[Tensor | StartedChecksum] = []  # the former for floats
+        self.weights: set[int] = set()  # the ids of the parameters among the operands
         self.has_16_bits = False
         self.has_tensor_hooks = False  # the model has registered one
         self._positions: dict[int, tuple[weakref.ref[Tensor], int, int]] = {}  # by a tensor's id
@@ -83,6 +84,8 @@ class OperandLog:
             kind = type(x)
             if kind is Tensor:
                 self._describe_tensor(x, entry)
+            elif kind is nn.Parameter:
+                self.weights.add(id(x))
             elif kind in _NUMBERS or (kind is str and not x.startswith("cuda")):
                 entry.numbers.append(x)
             elif kind is tuple or kind is list:
@@ -94,7 +97,10 @@ class OperandLog:
 
     def _describe_tensor(self, x: Tensor, entry: LoggedOperator) -> None:
         is_dense = x.layout == torch.strided and not (x.is_nested or x.is_meta or x.is_quantized)
-        if not is_dense or isinstance(compat.base_of(x), nn.Parameter):  # weights.py compares those
+        if not is_dense:
+            return
+        if isinstance(base := compat.base_of(x), nn.Parameter):  # weights.py compares those
+            self.weights.add(id(base))
             return
         reference, writes, position = self._positions.get(id(x), (None, 0, 0))
         if reference is None or reference() is not x or writes != compat.write_count(x):

@@ -30,7 +30,7 @@ from seqsync.torch._models.family import Hints
 from seqsync.torch._models.transformers import script_code
 from seqsync.torch._models.transformers.mask import likely_flags
 from seqsync.torch._models.wrap import Wrapping
-from seqsync.torch._sharded.call import NeedsPadding, SplitCall
+from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running
 from seqsync.torch._sharded.tensor import (
     Origin,
     Sharded,
@@ -125,6 +125,8 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
         value = option(model, inputs, name)
         if value is not None and value is not False:
             return Treatment.READ
+    if running.needs_padding:
+        return Treatment.COMPUTE
     if hints.fills_cache:  # a later call may read any position, and a restart would append twice
         return Treatment.COMPUTE
 

@@ -37,7 +37,7 @@ class Turn:
     """What the models need to know of the running turn."""
 
     around_call: Callable[[nn.Module], contextlib.AbstractContextManager[None]]
-    is_loop: bool = False  # the script's own code runs in it too
+    module: nn.Module | None = None  # whose call it is, or None in a loop over `turns`
 
 
 @dataclasses.dataclass
@@ -96,6 +96,9 @@ class TurnAdapter(Adapter):
             return (yield args, kwargs)  # a call inside this one may still take turns
         return (yield from super().run(module, args, kwargs))
 
+    def is_asked_for(self, module: nn.Module) -> bool:
+        return process.turn is not None and process.turn.module is module
+
     def verify(self, model: nn.Module, step: Callable[[], Tensor]) -> str:
         with patched(process, "is_verifying", True), patched(operand_log.active, "log", None):
             return super().verify(model, step)
@@ -126,6 +129,7 @@ class TurnAdapter(Adapter):
             self._warn_of_other_masks()
         if turn and self.is_watched and self.latest:
             self.latest.is_differentiable = _is_in_turn
+            self.latest.is_exact = True
         return result
 
     def _warn_of_other_masks(self) -> None:

@@ -16,7 +16,6 @@ from seqsync.torch._models.turns import checks
 from seqsync.torch._models.turns.adapter import process
 from seqsync.torch._models.turns.rotation import Rotation
 from seqsync.torch._plan.workload import Speeds
-from seqsync.torch._sharded.call import running
 
 B = TypeVar("B")
 
@@ -102,7 +101,7 @@ def _run_backward(
     """Divides the script's backward passes by the number of turns."""
     # The pass of a reentrant checkpoint starts from gradients that have been divided.
     # A layer may take its own derivative, inside the model's call.
-    is_inner = compat.in_backward() or running.call is not None
+    is_inner = compat.in_backward() or rotation.is_in_call
     if not kwargs["accumulate_grad"] or is_inner or process.is_verifying:
         return run(roots, gradients, *args, **kwargs)
     if any(gradient is None or gradient.numel() != 1 for gradient in gradients):

@@ -21,10 +21,12 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat
 from seqsync.torch._models.separate.packing import broadcast, pack
 from seqsync.torch._models.turns import checks, collectives, wrappers
 from seqsync.torch._models.turns.adapter import Turn, adapters_for, naming_owner, process
@@ -69,6 +71,7 @@ class Rotation:
         self.size = self._runtime.group.size
         self.index = 0  # of the running turn
         self.passes = 0  # backward passes that the running turn has begun
+        self.is_in_call = False  # of a model
         self._passes_per_turn = 0  # as in the first
         self._has_split = False  # in the running turn
         self._accumulated: checks.Accumulated | None = None
@@ -129,7 +132,7 @@ class Rotation:
         self.passes = 0
         self._has_split = False
         _repeated_work.begin_turn()
-        process.turn = Turn(self._around_call, is_loop=True)
+        process.turn = Turn(self._around_call)
         with contextlib.nullcontext() if self.is_last else wrappers.accumulating(self._models):
             yield
         self._note_results()
@@ -141,7 +144,8 @@ class Rotation:
             self._has_split = True
             _repeated_work.begin_first_call()
         with self.naming_owner(), self._buffers.watching(module, self.owner):
-            yield
+            with patched(self, "is_in_call", True):
+                yield
 
     def naming_owner(self) -> contextlib.AbstractContextManager[None]:
         return naming_owner(self._runtime.group, self.owner)
@@ -177,7 +181,8 @@ class Rotation:
 
 
 def _warn_of_collective() -> None:
-    if process.turn and process.turn.is_loop and (line := collectives.line_of_script()):
+    is_in_body = process.turn and process.turn.module is None and not compat.in_backward()
+    if is_in_body and (line := collectives.line_of_script()):
         warn(
             f"inside seqsync.torch.turns, the collective at {line} gets the same batch from all "
             "ranks of a group. If the loss depends on it, the weights are not those of the run "

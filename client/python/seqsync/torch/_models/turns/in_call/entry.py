@@ -144,19 +144,20 @@ def calling_together() -> contextlib.AbstractContextManager[None]:
 
 @contextlib.contextmanager
 def finding_models(run: VariableState) -> Iterator[None]:
-    """Watches each further model that gets a long input inside the block, from its next call on.
+    """Watches each further model that is called inside the block, from its next call on.
 
     A global hook would rule out the shortcuts of a split call, so each candidate gets its own.
     """
 
     def notice(module: nn.Module, args: Args, kwargs: Kwargs) -> None:
-        is_outside = not (process.turn or _thread.is_whole or _MARK in vars(module))
-        if is_outside and has_long_input(by_name(module.forward, args, kwargs)):
-            watch(module, run)
+        if process.turn or _thread.is_whole or _MARK in vars(module):
+            return
+        watch(module, run)
+        if has_long_input(by_name(module.forward, args, kwargs)):
             _warn_of_first_call(vars(module)[_MARK], "it is no attribute of the trainer")
-            for each in module.modules():
-                if handle := handles.get(each):
-                    handle.remove()
+        for each in module.modules():
+            if handle := handles.get(each):
+                handle.remove()
 
     modules = [x for x in gc.get_objects() if issubclass(type(x), nn.Module)]
     known = {id(x) for module in modules if _MARK in vars(module) for x in module.modules()}
@@ -324,7 +325,9 @@ def _warn_of_whole(model: WatchedModel, reason: str) -> None:
 
 def _warn_of_first_call(model: WatchedModel, reason: str) -> None:
     name = type(model.module).__name__
-    _warn_of_whole(model, f"{name} has run unsplit once, since {reason}; later calls are split")
+    _warn_of_whole(
+        model, f"{name} ran unsplit at first, since {reason}; later calls are split"
+    )
 
 
 # Which calls train

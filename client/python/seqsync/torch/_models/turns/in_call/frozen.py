@@ -21,10 +21,13 @@ from seqsync.torch._transport.parts import parts_of
 class FrozenWeights:
     """Those of one call. Creating it is collective.
 
+    `unused` has the ids of the weights that the call cannot reach.
     `wait_for_threads` lets a block swapper finish, whose memory holds another block until then.
     """
 
-    def __init__(self, runtime: Runtime, wait_for_threads: Callable[[], None]) -> None:
+    def __init__(
+        self, runtime: Runtime, unused: set[int], wait_for_threads: Callable[[], None]
+    ) -> None:
         self._group = runtime.group
         self._device = runtime.device
         self._wait_for_threads = wait_for_threads
@@ -36,6 +39,7 @@ class FrozenWeights:
         frozen = {
             k: x for k, x in named.items() if isinstance(x, nn.Parameter) and not x.requires_grad
         }
+        frozen = {k: x for k, x in frozen.items() if id(x) not in unused}
         if self._group.compare(frozen=differences.digests(differences.parts_by_name(frozen), ())):
             self._find_differing(frozen)
 

@@ -29,12 +29,11 @@ from seqsync.torch._models.turns.in_call.operands import Operands
 from seqsync.torch._models.turns.in_call.request import Derivative, Request, containers_in
 from seqsync.torch._models.turns.in_call.results import Results
 from seqsync.torch._models.turns.in_call.state import Edits, View
+from seqsync.torch._models.turns.in_call.threads import default_dtype
 from seqsync.torch._models.turns.in_call.watched import WatchedModel
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operand_log import OperandLog
-
-_TURN = Turn(around_call=lambda _: contextlib.nullcontext())
 
 
 class _Graph(NamedTuple):
@@ -78,8 +77,12 @@ class Passes:
         request = self._request
         request.frozen.borrow(self.owner)
         running.call_line = self._model.line
-        with patched(process, "turn", _TURN), request.trainable_as_at_call(), compat.outside_ddp():
-            with naming_owner(self._group, self.owner):
+        turn = Turn(lambda _: contextlib.nullcontext(), request.module)
+        with patched(process, "turn", turn), request.trainable_as_at_call(), compat.outside_ddp():
+            with (
+                patched(self._runtime.weights, "unused", request.unused),
+                naming_owner(self._group, self.owner),
+            ):
                 yield
 
     # The forward pass
@@ -124,7 +127,10 @@ class Passes:
         log = OperandLog()
         with request.state.installed(view) as (end, edits), patched(operand_log.active, "log", log):
             streams.set_states(device, random_states)
-            value = request.method(inputs)
+            # A script that passes labels usually reads only the loss, except in an evaluation.
+            may_skip_padding = request.has_gradients and inputs.get("labels") is not None
+            with patched(running, "needs_padding", not may_skip_padding):
+                value = request.method(inputs)
             random_states = streams.get_states(device)
         drops_cache = hasattr(request.module, "config") and not _asks_for_cache(inputs)
         results = Results(self._group, value, edits | watch.edits(), watch.written(), drops_cache)
@@ -135,6 +141,8 @@ class Passes:
 
         tensors, results.tensors = results.tensors, []
         log.add_outputs(type(request.module).__name__, tensors, self._model.line)
+        if self.is_own and self._first is None:
+            self._note_unused_weights(log)
         self._has_tensor_hooks = log.has_tensor_hooks
         self._unchecked = Operands(log, device)
         self._graph = _Graph(leaves, Outputs([x for x in tensors if x.requires_grad]), end)
@@ -142,6 +150,16 @@ class Passes:
             self._unlink_unused(leaves)
         tensors = [x.detach().requires_grad_(x.requires_grad) for x in tensors if self.is_own]
         return ForwardResult(results, tensors, end, random_states)
+
+    def _note_unused_weights(self, log: OperandLog) -> None:
+        """The script may update an average of the weights that the model holds beside them.
+
+        If such a weight has gone into a plain tensor instead, operands.py compares that.
+        """
+        request = self._request
+        call = self._model.adapter and self._model.adapter.latest
+        if call and log.weights and not call.graphs:  # a compiled graph logs nothing
+            request.unused |= request.state.weights.keep_only(log.weights)
 
     def _differentiate(
         self, tensors: list[Tensor], leaves: list[Tensor], derivative: Derivative
@@ -197,8 +215,9 @@ class Passes:
     # The backward pass
 
     @contextlib.contextmanager
-    def _in_backward(self) -> Iterator[None]:
-        with self._running(), self._request.surroundings.kernels():
+    def _in_backward(self, dtype: torch.dtype | None = None) -> Iterator[None]:
+        surroundings = self._request.surroundings
+        with self._running(), surroundings.kernels(), default_dtype(dtype or surroundings.dtype):
             yield
 
     def backward(
@@ -215,16 +234,17 @@ class Passes:
         assert graph
         request = self._request
         device = request.stream_device
-        sent = (
-            pack((grads, only, random_states), "a gradient", to_send=True) if self.is_own else None
-        )
-        grads, only, random_states = broadcast(self._group, self.owner, sent, device).unpack()
+        own = grads, only, random_states, torch.get_default_dtype()
+        sent = pack(own, "a gradient", to_send=True) if self.is_own else None
+        grads, only, random_states, dtype = broadcast(
+            self._group, self.owner, sent, device
+        ).unpack()
         loss = graph.outputs.loss(self._scaled(grads, graph))
-        del grads, sent
+        del grads, own, sent
 
         # The owner's backward pass changes its buffers and attributes as in the plain run.
         installed = request.state.installed(graph.state, with_opaque=not self.is_own)
-        with self._in_backward(), self._keeping_gradients():
+        with self._in_backward(dtype), self._keeping_gradients():
             with installed as (_, edits), gradients.at_leaves(self._divider(graph.leaves)):
                 streams.set_states(device, random_states)
                 self._run_backward(loss, graph.leaves, only, is_last)

@@ -77,6 +77,7 @@ class DdpReducer(Reducer):
     def __init__(self, ddp: Any) -> None:
         self._ddp = weakref.ref(ddp)
         self.may_overlap = True  # the average and the last turn; if not, it follows the pass
+        self._is_arming = False
         self._stamps: list[tuple[int, int]] = []
 
     def why_unknown(self) -> str | None:
@@ -97,6 +98,8 @@ class DdpReducer(Reducer):
             compat.make_ddp_dynamic(ddp)
 
         def end_forward(original: Callable[[object], object], output: object) -> object:
+            if self._is_arming:  # the backward pass runs inside the call of DDP
+                return original(output)
             syncs = ddp.require_backward_grad_sync
             with (
                 patched(ddp, "require_backward_grad_sync", False),
@@ -121,6 +124,13 @@ class DdpReducer(Reducer):
     def begin(self, outside: dict[Node, Tensor]) -> None:
         self.may_overlap = not outside
         self._stamps = stamps_of(self.weights())
+
+    def takes_over_arming(self, native: object) -> bool:
+        """Returns whether the script arms this DDP's `native` reducer, and notes that."""
+        if self._is_arming or getattr(self._ddp(), "reducer", None) is not native:
+            return False
+        self.is_due = True
+        return True
 
     @property
     def finds_unused(self) -> bool:
@@ -163,7 +173,9 @@ class DdpReducer(Reducer):
             patched(ddp, "require_backward_grad_sync", True),
             patched(ddp, "require_forward_param_sync", False),  # the script's calls decide that
         ):
-            compat.arm_ddp(ddp, loss).backward()
+            with patched(self, "_is_arming", True):
+                loss = compat.arm_ddp(ddp, loss)
+            loss.backward()
 
     def weights(self) -> list[Tensor]:
         ddp = self._ddp()

@@ -102,7 +102,10 @@ class Request:
         reach = Reach(module, self._kept)
         self.modules = reach.modules
         self._trainable = [(p, p.requires_grad) for p in _parameters_of(reach.modules)]
-        self.frozen = FrozenWeights(runtime, reach.wait_for_threads)
+        # Beside a backbone, the model may have an average of it, which the script updates.
+        self.unused = set(map(id, runtime.settings.module.parameters()))
+        self.unused -= {id(p) for p, _ in self._trainable}
+        self.frozen = FrozenWeights(runtime, self.unused, reach.wait_for_threads)
         self.state = SavedState(reach, changing)
         lent = self.state.to_lend(runtime.group, self.stream_device)
         state = pack((streams.get_states(self.stream_device), lent), "an attribute", to_send=True)

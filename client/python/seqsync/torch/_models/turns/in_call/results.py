@@ -26,7 +26,6 @@ from seqsync.torch._sharded.logits.head_chunks import Transform
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split
 from seqsync.torch._transport.group import Group
 
-
 _VOCABULARY = 1 << 13  # the fewest classes that are taken for one; features are narrower
 
 
@@ -87,7 +86,7 @@ class Results:
                 head = own_logits.head_of(x)
                 if head is None:
                     _warn_if_logits(x)
-                sources.append(head.hidden if head else x)
+                sources.append(head.hidden if head else _source_of(x))
                 self._heads.append((head.steps, 1 + len(head.weights)) if head else None)
                 self.tensors += map(full_tensor, (head.hidden, *head.weights) if head else [x])
         self._are_inner = find_inner(sources)
@@ -107,6 +106,11 @@ class Results:
         self.inner = InnerOutputs([x for x in inner if x.requires_grad])
         value, edits, written = self._packed.unpack(restored)
         return value, self._other_edits | edits, written
+
+
+def _source_of(x: Tensor) -> Tensor:
+    """The split call has already gathered a small output."""
+    return x.origin.source if type(x) is Sharded and x.origin else x
 
 
 def _warn_if_logits(x: Tensor) -> None:

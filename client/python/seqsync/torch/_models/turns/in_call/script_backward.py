@@ -28,6 +28,13 @@ from seqsync.torch._models.turns.in_call.watched import WatchedModel
 def install() -> None:
     _patches.script_backward(compat.uncompiled(_run, recursive=False))
     _patches.before_optimizer_step(_before_step)
+    _patches.ddp_arming(torch.distributed.Reducer, _takes_over_arming)
+
+
+def _takes_over_arming(native: object) -> bool:
+    """Armed now, DDP would average the first turn of the coming backward pass alone."""
+    reducers = {call.model.reducer for call in relay.alive}
+    return any(x.takes_over_arming(native) for x in reducers if isinstance(x, DdpReducer))
 
 
 def _run(

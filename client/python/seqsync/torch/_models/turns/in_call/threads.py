@@ -89,6 +89,7 @@ class Surroundings:
         self._autocast = {
             x: torch.get_autocast_dtype(x) for x in kinds if torch.is_autocast_enabled(x)
         }
+        self.dtype = torch.get_default_dtype()
         self._caches = torch.is_autocast_cache_enabled()
         self._modes = compat.active_modes()
         self._saving_hooks = compat.saved_tensors_hooks()
@@ -127,6 +128,7 @@ class Surroundings:
             if self._saving_hooks:
                 stack.enter_context(torch.autograd.graph.saved_tensors_hooks(*self._saving_hooks))
             stack.enter_context(self.kernels())
+            stack.enter_context(default_dtype(self.dtype))
             yield
 
     @contextlib.contextmanager
@@ -138,6 +140,17 @@ class Surroundings:
             yield
         finally:
             _enable_kernels(present)
+
+
+@contextlib.contextmanager
+def default_dtype(dtype: torch.dtype) -> Iterator[None]:
+    """Lightning's "bf16-true" has another one during the call than during `backward()`."""
+    present = torch.get_default_dtype()
+    torch.set_default_dtype(dtype)
+    try:
+        yield
+    finally:
+        torch.set_default_dtype(present)
 
 
 def _enabled_kernels() -> dict[str, Any]:

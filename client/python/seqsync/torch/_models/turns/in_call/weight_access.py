@@ -84,10 +84,17 @@ class WeightsAtCall:
         self._digests: dict[str, int] = {}  # before a use of `.data`
         self._uses: dict[tuple[str, str], Tensor | None] = {}  # what each line has got of it
 
+    def keep_only(self, used: set[int]) -> set[int]:
+        """Forgets the frozen weights whose ids are not `used`, and returns their ids."""
+        weights = (self._weights[name] for name in self._names.values())
+        unused = {id(p) for p in weights if type(p) is nn.Parameter and not p.requires_grad} - used
+        self._names = {key: name for key, name in self._names.items() if key not in unused}
+        return unused
+
     def begin(self, excluded: Iterable[str]) -> None:
         """The call returns to the script. Its passes restore the `excluded` weights themselves."""
         for name in self._weights.keys() & excluded:
-            del self._names[id(self._weights[name])]
+            self._names.pop(id(self._weights[name]), None)
         self._writes = {
             name: compat.write_count(self._weights[name]) for name in self._names.values()
         }
