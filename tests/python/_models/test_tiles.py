@@ -267,6 +267,89 @@ def test_a_layer_without_tiles_warns_once_and_an_overwritten_input_raises(ranks)
     ranks(warnings_and_errors, workers=1)
 
 
+class Recurrent(nn.Module):
+    """Mixes its tokens in a Python loop over chunks, as linear attention does without a kernel."""
+
+    def __init__(self):
+        super().__init__()
+        self.mix = nn.Linear(WIDTH, WIDTH)
+        self.mlp = nn.Sequential(nn.Linear(WIDTH, 32), nn.GELU(), nn.Linear(32, WIDTH))
+
+    def scan(self, x):
+        state, chunks = 0, []
+        for chunk in x.split(4, 1):
+            state = (state + self.mix(chunk).mean(1, keepdim=True)).tanh()
+            chunks.append(chunk * state)
+        return torch.cat(chunks, 1)
+
+    def forward(self, x):
+        x = x + self.scan(x)
+        return x + self.mlp(x)
+
+
+def traced_operators(step):
+    """Returns how many nodes Dynamo and the rehearsals have created during `step`."""
+    create = torch.fx.Graph.create_node
+    with mock.patch.object(torch.fx.Graph, "create_node", autospec=True, side_effect=create) as spy:
+        step()
+    return spy.call_count
+
+
+def long_loop():
+    model, reference = pair(Model(Recurrent), tile_tokens=TILE)
+    with pytest.warns(SeqsyncWarning, match="Recurrent.forward runs without tiles.*long Python"):
+        counts = [
+            traced_operators(lambda n=tokens: compare_plain(model, reference, tokens=n))
+            for tokens in (200, 168, 232, 264)
+        ]
+    # Unrolled, the loop alone has over 250 nodes for each length.
+    assert 0 < counts[0] < 250 and max(counts[1:]) < 50 and counts[-1] == 0, counts
+    assert [(x.function, x.calls) for x in explain(model).tiled] == [("Sequential.forward", 2)]
+
+
+def test_a_long_loop_is_not_unrolled_and_the_mlp_beside_it_has_tiles(ranks):
+    ranks(long_loop)
+
+
+class WithManyModules(Layer):
+    def __init__(self):
+        super().__init__()
+        self.parts = nn.ModuleList(nn.Linear(4 * WIDTH, 4 * WIDTH) for _ in range(20))
+
+    def inside_mlp(self, x):
+        for part in self.parts:
+            x = x + part(x).tanh() / 4
+        return x
+
+
+def loop_over_modules():
+    model, reference = pair(Model(WithManyModules), tile_tokens=TILE)
+    compare_plain(model, reference)
+    assert [x.function for x in explain(model).tiled] == ["WithManyModules.forward"]
+
+
+def test_a_loop_over_modules_stays_in_the_graph(ranks):
+    ranks(loop_over_modules, workers=1)
+
+
+def linear_attention():
+    options = {"layer_types": ["linear_attention", "full_attention"], "head_dim": 8}
+    options |= {"linear_key_head_dim": 8, "linear_value_head_dim": 8}
+    options |= {"linear_num_key_heads": 2, "linear_num_value_heads": 2}
+    model, reference = pair(tiny("qwen3_5_text", use_cache=False, **options), tile_tokens=64)
+    model.gradient_checkpointing_enable()
+    with pytest.warns(SeqsyncWarning, match="apart from what it calls.*long Python loop"):
+        count = traced_operators(lambda: compare(model, reference, text(1, 2048)))
+    assert count < 1000, count  # its loop over 32 chunks alone would have as many
+    tiled = {x.function for x in explain(model).tiled}
+    assert tiled >= {"Qwen3_5MLP.forward", "Qwen3_5DecoderLayer.forward"}
+
+
+@needs("transformers", "5.2", "Qwen3.5")
+def test_plain_linear_attention_leaves_the_other_layers_and_its_mlp_their_tiles(ranks):
+    ranks(linear_attention)
+
+
 @pytest.mark.parametrize("value", [0, -1, 1.5, True, "4096"])
 def test_bad_sizes_are_refused(value):
     with pytest.raises(seqsync.Error, match="tile_tokens is .*at least 1"):

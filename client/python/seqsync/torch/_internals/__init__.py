@@ -5,7 +5,8 @@
     compat.py         autograd, modules, dispatch, DDP and FSDP2
     dynamo.py         how Dynamo captures a graph of sharded tensors
     dynamo_nodes.py   single nodes of such a graph
+    dynamo_loops.py   the loops that such a graph leaves out
     symbolic.py       tensors without values, and sizes that are symbols
 
-Import the last three only where the user compiles, since they import Dynamo.
+Import the last four only where the user compiles, since they import Dynamo.
 """

@@ -10,9 +10,9 @@ import functools
 import inspect
 import operator
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from types import CodeType
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, NoReturn, cast
 
 import torch
 import torch.utils.checkpoint
@@ -31,6 +31,9 @@ _CAPTURES_MAX = 256  # of one function for tiles; some versions capture it again
 
 # Why Dynamo has given up on a function, which then runs uncompiled. The latest comes last.
 failures: weakref.WeakKeyDictionary[CodeType, str] = weakref.WeakKeyDictionary()
+
+# The functions that begin no graph for tiles, and why, by the `_structure` of their module.
+_uncaptured: weakref.WeakKeyDictionary[CodeType, dict[Hashable, str]] = weakref.WeakKeyDictionary()
 
 
 def is_capturing() -> bool:
@@ -109,13 +112,17 @@ class _CaptureOnly:
         # By this name, Dynamo finds the backend. TORCHDYNAMO_DISABLE=1 leaves none.
         self._torchdynamo_orig_backend = getattr(context, "callback", None)
 
-    def __call__(self, *frame: object) -> object:
+    def __call__(self, frame: Any, *state: object) -> object:
+        reasons = _uncaptured.get(frame.f_code)
+        if reasons and (reason := reasons.get(_structure(_module_of(frame)))):
+            failures[frame.f_code] = reason
+            return _skip_once(with_callees=_has_only_leaves(_module_of(frame)))
         with torch._dynamo.config.patch(
             suppress_errors=True,
             recompile_limit=_CAPTURES_MAX,
             accumulated_recompile_limit=_CAPTURES_MAX,
         ):
-            return self._torchdynamo_orig_backend(*frame)  # type: ignore[misc]
+            return self._torchdynamo_orig_backend(frame, *state)  # type: ignore[misc]
 
 
 @functools.cache
@@ -127,6 +134,46 @@ def capture_only() -> object:
 
 def is_capture_only(compiler: object) -> bool:
     return type(compiler) is _CaptureOnly
+
+
+def is_for_tiles(graph: Any) -> bool:
+    """Whether Dynamo traces `graph` for `capture_only`, and not for the script's compiler."""
+    return _backend_of(graph) is _run_as_it_is
+
+
+def leave_uncaptured(frame: Any, reason: str) -> NoReturn:
+    """Breaks a graph for tiles, and lets neither `frame` nor its callers begin another.
+
+    Layers of different kinds share a class and decorators. So this holds only for modules like
+    those that are being traced.
+    """
+    root = _module_of(frame.output.root_tx)
+    modules = [None, *(root.modules() if root is not None else ())]
+    reasons = dict.fromkeys(map(_structure, modules), reason)
+    while frame is not None:
+        _uncaptured.setdefault(frame.f_code, {}).update(reasons)
+        frame = frame.parent
+    raise torch._dynamo.exc.Unsupported(reason)
+
+
+def _skip_once(with_callees: bool) -> object:
+    """Returns the answer of a compiler with which this call of a function runs uncaptured."""
+    types: Any = torch._dynamo.types
+    for_callees = types.FrameAction.SKIP if with_callees else types.FrameAction.DEFAULT
+    strategy = types.FrameExecStrategy(types.FrameAction.SKIP, for_callees)
+    return types.ConvertFrameReturn(strategy, apply_to_code=False)
+
+
+def _has_only_leaves(module: torch.nn.Module | None) -> bool:
+    """Graphs of single projections and norms would cost time, and save next to no memory."""
+    if module is None:
+        return False
+    return not any(list(child.children()) for child in module.children())
+
+
+def _structure(module: torch.nn.Module | None) -> Hashable:
+    """Names stand for the classes, which must not be kept alive."""
+    return None if module is None else tuple(type(x).__name__ for x in module.modules())
 
 
 class Captured(NamedTuple):
@@ -193,7 +240,7 @@ def capture_methods(
 
 def _leave_flex_to_script(graph: Any) -> None:
     """Breaks a graph of `capture_only`, in which FlexAttention would lose its compiled kernel."""
-    if _backend_of(graph) is _run_as_it_is and not _begins_in_flex(graph):
+    if is_for_tiles(graph) and not _begins_in_flex(graph):
         raise torch._dynamo.exc.Unsupported("FlexAttention runs with the script's own backend")
 
 
@@ -291,15 +338,21 @@ def open_graphs(graph: Any) -> list[fx.Graph]:
     return [tracer.graph for tracer in graph.tracers]
 
 
+def _module_of(frame: Any) -> torch.nn.Module | None:
+    """Returns the first argument of a method or of its decorator, if that is a module."""
+    code = frame.f_code
+    first = frame.f_locals.get(code.co_varnames[0]) if code.co_varnames else None
+    if not code.co_argcount and isinstance(first, tuple) and first:  # it takes only `*args`
+        first = first[0]
+    return first if isinstance(first, torch.nn.Module) else None
+
+
 def _name_of(frame: Any) -> str:
     """Names a method by the class of its module, since it may be a library's decorator."""
     code = frame.f_code
-    first = frame.f_locals.get(code.co_varnames[0]) if code.co_varnames else None
-    is_decorator = not code.co_argcount and isinstance(first, tuple)  # it takes only `*args`
-    if is_decorator and first:
-        first = first[0]
-    if isinstance(first, torch.nn.Module) and (is_decorator or "forward" in code.co_name):
-        return f"{type(first).__name__}.forward"
+    module = _module_of(frame)
+    if module is not None and (not code.co_argcount or "forward" in code.co_name):
+        return f"{type(module).__name__}.forward"
     return str(getattr(code, "co_qualname", code.co_name))
 
 

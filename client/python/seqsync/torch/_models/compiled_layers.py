@@ -137,15 +137,18 @@ def watch(
         layers.is_watching = False
     # Without FLOPs, no rule has seen its work, which may have gone straight to the backend.
     is_uncompiled = call.stretches_run == stretches and sum(call.flops.values()) > flops
+    has_tiles = call.tiled.total() > tiled_runs
     if is_uncompiled or dynamo.failures:
-        _warn_if_uncompiled(call, module, is_uncompiled)
+        _warn_if_uncompiled(call, module, is_uncompiled, has_tiles)
     if call.runtime.tile_tokens and not has_warned(_WARNING, type(module)):
         hidden = tensors_in([args, kwargs, result], [])
-        _warn_if_partly_tiled(call, module, hidden, has_tiles=call.tiled.total() > tiled_runs)
+        _warn_if_partly_tiled(call, module, hidden, has_tiles)
     return result
 
 
-def _warn_if_uncompiled(call: SplitCall, module: nn.Module, has_no_stretch: bool) -> None:
+def _warn_if_uncompiled(
+    call: SplitCall, module: nn.Module, has_no_stretch: bool, has_tiles: bool
+) -> None:
     cls = type(module)
     code = getattr(inspect.unwrap(cls.forward), "__code__", None)
     failure = dynamo.failures.get(code) if code else None
@@ -154,7 +157,7 @@ def _warn_if_uncompiled(call: SplitCall, module: nn.Module, has_no_stretch: bool
     if is_bypassed() or call.ranks_may_differ:
         return
     name = f"{cls.__name__}.forward"
-    extent = "" if has_no_stretch else ", apart from what it calls"
+    extent = "" if has_no_stretch and not has_tiles else ", apart from what it calls"
     if call.runtime.tile_tokens:
         effect = f"runs without tiles{extent}, which is right but needs more memory"
     elif dynamo.is_disabled(module.forward):

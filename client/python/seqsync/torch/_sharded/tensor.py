@@ -159,6 +159,7 @@ class Sharded(Tensor):
         return iter(self.unbind(0))
 
     @classmethod
+    @compat.never_begins_graph  # or each operator of an uncaptured function would get its own
     def __torch_function__(
         cls, func: object, types: object, args: object = (), kwargs: Any = None
     ) -> Any:

@@ -122,7 +122,10 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     local_kwargs = {name: _local_input(call, y, x, adds_token) for name, y in kwargs.items()}
     try:
         with entered(None):
-            result = yield local_args, local_kwargs
+            if not routing and _needs_tiles(call, module, x):
+                result = _mlp_in_tiles(call, module, *local_args)
+            else:
+                result = yield local_args, local_kwargs
     except RuntimeError as error:
         show_whole_shapes(Op(type(module).__name__, module, args, kwargs, call), error)
         raise
@@ -160,15 +163,29 @@ def _experts(handle: Tensor, *args: object, **kwargs: object) -> object:
     return run(_on_parts, module, forward, *args, **kwargs)
 
 
-def _in_tiles(call: SplitCall, experts: nn.Module, forward: Any, *inputs: Tensor) -> object:
+def _needs_tiles(call: SplitCall, module: nn.Module, x: SplitTensor) -> bool:
+    """An MLP whose layer runs uncaptured is in no stretch, which would give it tiles."""
+    tile_tokens = call.runtime.tile_tokens
+    if not tile_tokens or not traced.is_enabled or not list(module.children()):
+        return False
+    return x.shape[:-1].numel() > tile_tokens * call.group.size
+
+
+def _mlp_in_tiles(call: SplitCall, mlp: nn.Module, local: Tensor) -> Tensor:
+    rows: Any = _in_tiles(call, mlp, functools.partial(class_forward, mlp), local.flatten(0, -2))
+    result: Tensor = rows.unflatten(0, local.shape[:-1])
+    return result
+
+
+def _in_tiles(call: SplitCall, module: nn.Module, forward: Any, *inputs: Tensor) -> object:
     if running.call:  # `_on_parts` has left the operators to their rules
         return forward(*inputs)
     tile_tokens = call.runtime.tile_tokens
     assert tile_tokens
     count = tiles.count_for(len(inputs[0]), tile_tokens)
     if call.in_forward:
-        call.tiled[f"{type(experts).__name__}.forward", 1, count] += 1
-    return tiles.run_module(experts, forward, inputs, count)
+        call.tiled[f"{type(module).__name__}.forward", 1, count] += 1
+    return tiles.run_module(module, forward, inputs, count)
 
 
 def _local_input(call: SplitCall, value: Tensor, hidden: SplitTensor, adds_token: bool) -> Tensor:

@@ -18,7 +18,7 @@ from typing import Any
 from torch import fx
 
 from seqsync import _patches
-from seqsync.torch._internals import compat, dynamo, dynamo_nodes, private_names
+from seqsync.torch._internals import compat, dynamo, dynamo_loops, dynamo_nodes, private_names
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.compiled import flex, special_calls
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
@@ -41,6 +41,7 @@ def install() -> None:
         _patches.graph_capture(dynamo_nodes.call_methods(_will_take, special_calls.kind_of))
         _patches.graph_capture(dynamo.checkpoint_entry(lambda: running.call is not None))
         _patches.graph_capture(dynamo.failure_record())
+        _patches.graph_capture(dynamo_loops.loop_limit())
         _patches.graph_capture(dynamo.method_lookup(_is_replaced_in_call))
 
 
