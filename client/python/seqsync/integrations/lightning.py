@@ -87,9 +87,10 @@ def _new_rebased(cls: type, old: type, new: type) -> object:
 
 
 def _change_base(instance: object, old: type, new: type) -> None:
-    if new in type(instance).__mro__:
+    cls: type = type(instance)
+    if new in cls.__mro__:
         return
-    instance.__class__ = _rebased(type(instance), old, new)
+    instance.__class__ = _rebased(cls, old, new)
     for name, value in vars(new()).items():  # the versions of the packages may differ
         vars(instance).setdefault(name, value)
 
