@@ -139,7 +139,7 @@ def import_faults(module, tree):
         elif name != target and within(module, "integrations"):
             allowed = ["errors", "_option_variables", "_packages", "_patches", "integrations"]
             if within(module, "integrations.split"):  # it tells the turns what a framework does
-                allowed += ["torch._models.turns"]
+                allowed += ["torch._models.turns", "torch._core.streams"]
             if not (target == "torch" or within(target, *allowed)):
                 yield f"imports {name}, which is not public"
         elif name != target and within(target, "torch") and not within(target, EVERYWHERE[0]):

@@ -4,6 +4,8 @@ It does not mention seqsync. accelerate's FSDP plugin needs GPUs, so it shards t
 """
 
 import argparse
+import collections
+import contextlib
 import random
 import time
 
@@ -47,28 +49,39 @@ def loss_of(latents, text):
     return torch.nn.functional.mse_loss(prediction, noise - latents)
 
 
-def loss_and_activations(latents, text):
-    """Counts the storages that autograd saves, except those of the weights."""
-    saved = {}
+class Saved:
+    """A tensor that autograd has saved. `peak` is the most bytes that were saved at once."""
 
-    def note(x):
-        if not isinstance(x if x._base is None else x._base, torch.nn.Parameter):
-            saved[x.untyped_storage().data_ptr()] = x.untyped_storage().nbytes()
-        return x
+    users = collections.Counter()  # by the address and the size of a storage
+    peak = 0
 
-    with torch.autograd.graph.saved_tensors_hooks(note, lambda x: x):
-        return loss_of(latents, text), sum(saved.values())
+    def __init__(self, x):
+        self.x = x.detach()
+        is_weight = isinstance(x if x._base is None else x._base, torch.nn.Parameter)
+        storage = x.untyped_storage()
+        self.key = storage.data_ptr(), 0 if is_weight else storage.nbytes()
+        Saved.users[self.key] += 1
+        Saved.peak = max(Saved.peak, sum(nbytes for _, nbytes in +Saved.users))
+
+    def __del__(self):
+        self.users[self.key] -= 1
+
+
+def counting_activations():
+    if not args.activations:
+        return contextlib.nullcontext()
+    return torch.autograd.graph.saved_tensors_hooks(Saved, lambda saved: saved.x)
 
 
 def whole_weights():
     return torch.cat([p.full_tensor().detach().flatten() for p in model.parameters()])
 
 
-start, activations, ends = whole_weights(), 0, []
+start, ends = whole_weights(), []
 for batch in loader:
     with accelerator.accumulate(model):
-        loss, nbytes = loss_and_activations(*batch) if args.activations else (loss_of(*batch), 0)
-        activations = max(activations, nbytes)
+        with counting_activations():
+            loss = loss_of(*batch)
         accelerator.backward(loss)
         optimizer.step()
         optimizer.zero_grad()
@@ -76,7 +89,7 @@ for batch in loader:
         ends.append(time.perf_counter())
 
 result = {"change": whole_weights() - start, "ends": ends}
-result["activations"] = accelerator.gather(torch.tensor([activations])).max().item()
+result["activations"] = accelerator.gather(torch.tensor([Saved.peak])).max().item()
 if accelerator.is_main_process:
     torch.save(result, args.result)
 accelerator.end_training()

@@ -171,13 +171,15 @@ class Remembering(nn.Module):
     def __init__(self):
         super().__init__()
         self.longest = 0
+        self.tables = ()
         self.register_buffer("scale", torch.ones(()), persistent=False)
 
     def forward(self, x):
         if x.shape[1] > self.longest:
             self.longest = x.shape[1]
             self.scale = torch.tensor(30 / x.shape[1])
-        return x * self.scale
+            self.tables = (torch.arange(x.shape[1])[:, None].cos(),)
+        return x * self.scale + self.tables[0][: x.shape[1]]
 
 
 class SavesSlope(torch.autograd.Function):

@@ -127,8 +127,83 @@ def with_uneven_evaluation(folder):
     return {"evaluation": results}
 
 
+def with_loss_module(folder, **options):
+    """As in sentence-transformers, the loss is a module that holds the model."""
+
+    class Loss(torch.nn.Module):
+        def forward(self, inputs):
+            return self.model(**inputs).loss
+
+    class Trainer(transformers.Trainer):
+        def compute_loss(self, model, inputs, **_):
+            self.loss.model = model
+            return self.loss(inputs)
+
+    arguments = transformers.TrainingArguments(folder, **SGD | options)
+    trainer = Trainer(copy.deepcopy(initial_model()), arguments, padded, samples())
+    trainer.loss = Loss()
+    trainer.loss.model = trainer.model
+    return {"loss module": trained(trainer)}
+
+
+def with_evaluation_first(folder):
+    """Until DDP has the model, each rank has a head of its own."""
+    model = tiny()
+    torch.manual_seed(torch.distributed.get_rank())
+    torch.nn.init.normal_(model.lm_head.weight, std=0.02)
+    arguments = transformers.TrainingArguments(folder, **SGD)
+    trainer = transformers.Trainer(model, arguments, padded, samples(), samples()[:4])
+    first = trainer.evaluate()
+    vars(model).pop("_is_accelerate_prepared", None)  # with which accelerate would leave out DDP
+    logs, change = trained(trainer)
+    return {"evaluation first": ([{"loss": first["eval_loss"]}, *logs], change)}
+
+
+def with_copy_as_teacher(folder):
+    class Distilling(transformers.Trainer):
+        def compute_loss(self, model, inputs, **_):
+            if self.state.global_step == 1:
+                self.teacher_model = copy.deepcopy(self.model).eval().requires_grad_(False)
+            output = model(**inputs)
+            if self.state.global_step < 2:
+                return output.loss
+            return output.loss + (output.logits - self.teacher_model(**inputs).logits).abs().mean()
+
+    arguments = transformers.TrainingArguments(folder, **SGD)
+    return {"copy": trained(Distilling(tiny(), arguments, padded, samples()))}
+
+
 def with_rare_calls(folder):
-    return with_dynamic_rope(folder) | with_teachers(folder) | with_uneven_evaluation(folder)
+    results = with_dynamic_rope(folder) | with_teachers(folder) | with_uneven_evaluation(folder)
+    results |= with_loss_module(folder) | with_evaluation_first(folder)
+    return results | with_copy_as_teacher(folder)
+
+
+def with_judge(folder, **options):
+    """Rank 0 alone calls it before the model in one step, and after it in the next."""
+
+    class Judging(transformers.Trainer):
+        def weight(self, inputs, step):
+            if (self.state.global_step, self.args.process_index) != (step, 0):
+                return 1
+            with torch.no_grad():
+                return self.judge(**inputs).loss / 4
+
+        def compute_loss(self, model, inputs, **_):
+            return self.weight(inputs, 0) * model(**inputs).loss * self.weight(inputs, 1)
+
+    arguments = transformers.TrainingArguments(folder, **SGD | options)
+    trainer = Judging(copy.deepcopy(initial_model()), arguments, padded, samples())
+    trainer.judge = copy.deepcopy(initial_model()).eval()
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*other ranks do not make the call")
+        return {"judge": trained(trainer)}
+
+
+@pytest.mark.thorough
+def test_a_call_of_one_rank_runs_whole(launch, tmp_path):
+    importlib.import_module("transformers.trainer")
+    launch(compare, with_judge, tmp_path)
 
 
 @pytest.mark.oldest
@@ -173,8 +248,16 @@ def with_zero_3(folder):
     return {"ZeRO-3": trained(transformers.Trainer(model, arguments, padded, samples(), samples()))}
 
 
+def with_zero_2(folder):
+    config = configuration() | {"gradient_accumulation_steps": "auto"}
+    config["zero_optimization"] = {"stage": 2, "reduce_bucket_size": 100000}
+    options = {"deepspeed": config, "max_grad_norm": 0}
+    return with_loss_module(folder, **options) | with_judge(folder, **options)
+
+
 @pytest.mark.thorough
 @pytest.mark.xdist_group("frameworks")
-def test_trainer_with_zero_3(launch, with_deepspeed, tmp_path):
+@pytest.mark.parametrize("cases", [with_zero_2, with_zero_3])
+def test_trainer_with_zero(launch, with_deepspeed, tmp_path, cases):
     importlib.import_module("transformers.trainer")
-    launch(compare, with_zero_3, tmp_path)
+    launch(compare, cases, tmp_path)

@@ -123,7 +123,7 @@ USUAL = {
 OTHERS = {
     "SFT, smoothed": case("SFT", texts, {"label_smoothing_factor": 0.1}),
     "DPO, LoRA": case("DPO", pairs, {"ld_alpha": 0.5}, peft_config=lora),
-    "DPO, dropout": case("DPO", pairs, {"disable_dropout": False}, ref_model=other_model),
+    "DPO, noise": case("DPO", pairs, {"neftune_noise_alpha": 5.0}, peft_config=lora),
     "GRPO, KL": case("GRPO", prompts, SAMPLING | {"beta": 0.1}, peft_config=lora, **REWARDED),
     "RLOO": case("RLOO", prompts, SAMPLING, peft_config=lora, **REWARDED),
     "Reward": case("Reward", pairs, EVALUATING, new_model=classifier),

@@ -133,7 +133,7 @@ def check(library: str) -> None:
         warn(
             f"{library} {version} is newer than {framework.newest}, the newest version with which "
             "seqsync was tested; compare a few steps with a run without seqsync",
-            key=library,
+            key=("newer", library),  # as for the models of transformers
         )
 
 

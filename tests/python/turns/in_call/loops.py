@@ -547,7 +547,8 @@ def loss_on_padded_positions(job):
         ids = (x[0].T[:4] * 1000).long() % 1024
         lengths = torch.tensor([[999], [25], [999], [10]], device=x.device)
         mask = torch.arange(ids.shape[1], device=x.device) < lengths
-        return model(input_ids=ids, attention_mask=mask).logits.logsumexp(-1).mean()
+        output = model(input_ids=ids, attention_mask=mask, labels=ids.where(mask, -100))
+        return output.loss + output.logits.square().mean()
 
     job.train(model, loss_of, steps=2)
 

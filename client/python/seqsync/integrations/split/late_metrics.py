@@ -16,8 +16,9 @@ import contextlib
 import copy
 import functools
 import inspect
+import weakref
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -25,6 +26,7 @@ from torch import Tensor
 from seqsync import _patches
 from seqsync.errors import UnsupportedError
 from seqsync.integrations import trl, versions
+from seqsync.torch._core import streams
 
 # Earlier versions compute the metrics from the logits, which costs more than a replay.
 _OLDEST = "1.20"
@@ -35,6 +37,8 @@ _METHODS = {
     ),
 }
 _WRAPPED_BY_SEQSYNC = "training_step", "compute_ref_log_probs"
+
+_with_random_reference: weakref.WeakSet[Any] = weakref.WeakSet()  # trainers
 
 
 @contextlib.contextmanager
@@ -64,8 +68,7 @@ def _is_known(trainer: Any) -> bool:
         if getattr(method, "__globals__", {}).get("__name__") != home:
             return False
     has_own_loss = trainer.compute_loss_func is not None or trainer.label_smoother is not None
-    # DPO's reference model will run before the policy, and so would draw the first masks.
-    return not has_own_loss and getattr(trainer.args, "disable_dropout", True)
+    return not has_own_loss and trainer not in _with_random_reference
 
 
 class _Alone:
@@ -89,7 +92,11 @@ class _Loss:
 
     def __call__(self, model: Any, inputs: dict[str, Any], **options: Any) -> Tensor:
         trainer = self._trainer
-        inputs = inputs | self._reference_log_probs(inputs)
+        scores = self._reference_log_probs(inputs)
+        if scores is None:
+            _with_random_reference.add(trainer)
+            return cast(Tensor, type(trainer).compute_loss(trainer, model, inputs, **options))
+        inputs = inputs | scores
         outputs = []
 
         def call(**arguments: Any) -> object:
@@ -106,13 +113,22 @@ class _Loss:
         self._pending.append(log)
         return loss
 
-    def _reference_log_probs(self, inputs: dict[str, Any]) -> dict[str, Tensor]:
-        """A call of DPO's reference model after that of the policy would force a replay too."""
+    def _reference_log_probs(self, inputs: dict[str, Any]) -> dict[str, Tensor] | None:
+        """A call of DPO's reference model after that of the policy would force a replay too.
+
+        Returns None if it draws random numbers, and so must keep its place.
+        """
         trainer = self._trainer
         if getattr(trainer, "precompute_ref_logps", True):
             return {}
         reference = trainer.model if trainer.ref_model is None else trainer.ref_model
+        device = streams.device_of(trainer.accelerator.device)
+        states = streams.get_states(device)
+        before = streams.digests(device)
         chosen, rejected = trainer.compute_ref_log_probs(reference, inputs)
+        if streams.digests(device) != before:
+            streams.set_states(device, states)
+            return None
         return {"ref_chosen_logps": chosen, "ref_rejected_logps": rejected}
 
     def _log(

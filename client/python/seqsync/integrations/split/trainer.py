@@ -27,7 +27,7 @@ Method = Callable[..., Any]
 
 
 def attach(session: SplitRun, trainer: Any) -> Callable[[], _patches.Patch]:
-    """Precedes each use of `trainer`. Returns the block for one of its steps."""
+    """Precedes each use of `trainer`. Returns the block for its scoring of a batch."""
     if not hasattr(trainer, "_seqsync_steps"):
         trainer._seqsync_steps = _Steps(session, trainer)
     steps: _Steps = trainer._seqsync_steps
@@ -49,7 +49,7 @@ class _Steps:
         wrap_method(trainer, "evaluation_loop", self._evaluate)
 
     @contextlib.contextmanager
-    def step(self) -> Iterator[None]:
+    def step(self, main: nn.Module | None = None, reads_only_loss: bool = False) -> Iterator[None]:
         if self._session.is_off():
             yield
             return
@@ -59,14 +59,15 @@ class _Steps:
             if model not in self._seen:
                 self._seen.add(model)
                 entry.watch_if_new(model, self._session)
-        with entry.calling_together():
+        with entry.calling_together(main, reads_only_loss):
             yield
 
     def _train(self, step: Method, /, *args: Any, **kwargs: Any) -> Any:
         if self._session.is_off():
             return step(*args, **kwargs)
         with contextlib.ExitStack() as stack:
-            stack.enter_context(self.step())
+            trainer = self._trainer
+            stack.enter_context(self.step(trainer.model, _reads_only_loss(trainer)))
             if not self._has_trained:
                 self._has_trained = True
                 stack.enter_context(entry.finding_models(self._session))
@@ -82,7 +83,7 @@ class _Steps:
                 if self._session.is_off() or not self._predictions.splits(inputs, self._of_any):
                     return step(model, inputs, *args, **kwargs)
                 stack.enter_context(wrapping_generate(self._trainer, _generate_in_turns))
-            stack.enter_context(self.step())
+            stack.enter_context(self.step(self._trainer.model))
             return step(model, inputs, *args, **kwargs)
 
     def _of_any(self, is_true: bool) -> bool:
@@ -96,6 +97,15 @@ class _Steps:
         pad = functools.partial(logits.padded, accelerator.pad_across_processes)
         with _patches.accelerator_padding(accelerator, pad):
             return loop(*args, **kwargs)
+
+
+def _reads_only_loss(trainer: Any) -> bool:
+    """Returns whether its training step is Trainer's own, and takes the loss from the model."""
+    methods = (getattr(type(trainer), name) for name in ("training_step", "compute_loss"))
+    homes = {getattr(method, "__globals__", {}).get("__name__") for method in methods}
+    if homes != {"transformers.trainer"} or "compute_loss" in vars(trainer):
+        return False
+    return getattr(trainer, "compute_loss_func", None) is None and trainer.label_smoother is None
 
 
 def _modules_of(trainer: Any) -> Iterator[nn.Module]:

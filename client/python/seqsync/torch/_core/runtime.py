@@ -186,7 +186,8 @@ class Runtime:
             self.weights.remember(named)
             # Calls with a KV cache begin no step, and must not all read every weight.
             if is_shared and self._compared_step != self.step_count:
-                self.parameters.compare(self.step_count, named, self.group)
+                used = {name: x for name, x in named.items() if id(x) not in self.weights.unused}
+                self.parameters.compare(self.step_count, used, self.group)
                 self._compared_step = self.step_count
         except Error as error:
             if self.jobs.world:  # or the other groups would wait for this one's gradients

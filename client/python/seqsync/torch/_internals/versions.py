@@ -46,5 +46,6 @@ def check_version(library: str) -> None:
         warn(
             f"{library} {installed} is newer than {tested}, the newest version that this seqsync "
             "was tested with; check your model once with seqsync.torch.verify or SEQSYNC_VERIFY=1, "
-            f"or run pip install '{library}=={tested}.*'"
+            f"or run pip install '{library}=={tested}.*'",
+            key=("newer", library),
         )

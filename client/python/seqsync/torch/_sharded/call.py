@@ -74,7 +74,7 @@ class _Running(threading.local):
     script_hook: ScriptHook | None = None
     is_agreed = False  # all ranks are known to run the present operator
     call_line = ""  # of the script, on a thread that computes for it
-    needs_padding = False  # the script is likely to read the outputs at padded positions
+    needs_padding = False  # the script may read the outputs at padded positions
     in_marked_module = False  # which may exchange its tokens; see _models/rows.py
 
 
@@ -86,7 +86,6 @@ class SplitCall(Call):
 
     reads: Reads  # of its model
     is_part = False  # of a forward pass that the script's code continues on sharded outputs
-    is_exact = False  # it stands for a call of a script that knows nothing of seqsync
     is_differentiable: Callable[[], bool] | None = None  # at present; None stands for always
 
     def __init__(self, context: Context) -> None:

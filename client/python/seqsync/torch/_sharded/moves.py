@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from seqsync.errors import UnsupportedError, warn
+from seqsync.errors import warn
 from seqsync.torch._internals import compat
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running, source_line
@@ -129,8 +129,6 @@ def _as_one_node(
     def adjoint(grad: Tensor) -> Tensor:
         call.enter_backward()
         if padding is not None and _is_nonzero_at(grad, padding):
-            if call.is_exact:
-                raise UnsupportedError(f"{_PADDING}, or call the model without labels")
             warn(_PADDING)
         return backward(grad).detach()
 

@@ -129,7 +129,6 @@ class TurnAdapter(Adapter):
             self._warn_of_other_masks()
         if turn and self.is_watched and self.latest:
             self.latest.is_differentiable = _is_in_turn
-            self.latest.is_exact = True
         return result
 
     def _warn_of_other_masks(self) -> None:

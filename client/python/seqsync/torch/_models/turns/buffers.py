@@ -16,13 +16,16 @@ from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.containers import SCALARS
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.separate.packing import broadcast, pack
 from seqsync.torch._transport.group import Group
 
 _COPIED_ELEMENTS = 1 << 16  # larger buffers are constants, as a rule
 
-# The modules that calls have changed so far, on all ranks, each with the names of those values.
+_OF_PYTORCH = frozenset(vars(nn.Module()))
+
+# The modules that calls have changed so far, each with the names of those values.
 _changing: weakref.WeakKeyDictionary[nn.Module, set[str]] = weakref.WeakKeyDictionary()
 
 
@@ -59,7 +62,7 @@ class Buffers:
     @contextlib.contextmanager
     def watching(self, model: nn.Module, owner: int) -> Iterator[None]:
         """Surrounds a call. Outside of calls, all ranks make the same changes in the same turn."""
-        self._borrow([x for x in model.modules() if x in _changing], owner)
+        self._borrow(dict(model.named_modules()), owner)
         before = {module: _save(module) for module in model.modules()}
         yield
         for module, saved in before.items():
@@ -76,22 +79,21 @@ class Buffers:
                 earlier = self._before_turn.get(module, {})
                 self._before_turn[module] = {name: saved[name] for name in changed} | earlier
 
-    def _borrow(self, modules: list[nn.Module], owner: int) -> None:
+    def _borrow(self, modules: dict[str, nn.Module], owner: int) -> None:
         """Gives all ranks the owner's values at a module's first call in a turn. Collective."""
-        modules = [x for x in modules if x not in self._before_turn]
-        if not modules:
-            return
-        own = [
-            {name: x for name, x in _values_of(module).items() if name in _changing[module]}
-            for module in modules
-        ]
         is_own = owner == self._group.rank
+        own = {
+            path: {name: x for name, x in _values_of(module).items() if name in _changing[module]}
+            for path, module in modules.items()
+            if is_own and module in _changing and module not in self._before_turn
+        }
         sent = pack(own, "a buffer", to_send=True) if is_own else None
-        theirs = broadcast(self._group, owner, sent, self._device).unpack()
-        for module, mine, values in zip(modules, own, theirs, strict=True):
-            self._before_turn[module] = {name: _Saved.of(x) for name, x in mine.items()}
-            for name in () if is_own else mine.keys() & values.keys():
-                _assign(module, name, values[name])
+        for path, theirs in broadcast(self._group, owner, sent, self._device).unpack().items():
+            module = modules[path]
+            mine = {name: x for name, x in _save(module).items() if name in theirs}
+            self._before_turn[module] = mine | self._before_turn.get(module, {})
+            for name in () if is_own else mine:
+                _assign(module, name, theirs[name])
 
     def undo_turn(self, is_own: bool) -> None:
         before = self._before_turn
@@ -108,15 +110,26 @@ class Buffers:
 
 
 def _values_of(module: nn.Module) -> dict[str, Any]:
-    """Returns its buffers, and the attributes that are numbers or tensors without a graph."""
-    values = {name: x for name, x in vars(module).items() if _is_state(name, x)}
+    """Returns its buffers, and the attributes that are numbers or tensors without a graph.
+
+    If it also keeps tensors in a dict or a list, only the buffers of a checkpoint count. The rest
+    may describe that cache, whose changes last.
+    """
+    own = {
+        name: x
+        for name, x in vars(module).items()
+        if name not in _OF_PYTORCH and not name.startswith("_seqsync")
+    }
+    if any(isinstance(x, dict | list) and tensors_of(x) for x in own.values()):
+        return dict(compat.persistent_buffers(module))
+    values = {name: x for name, x in own.items() if _is_state(x)}
     return values | {name: x for name, x in compat.buffers_of(module).items() if x is not None}
 
 
-def _is_state(name: str, value: object) -> bool:
+def _is_state(value: object) -> bool:
     if type(value) is Tensor:
         return not value.requires_grad
-    return type(value) in SCALARS and not name.startswith("_seqsync")
+    return all(map(_is_state, value)) if type(value) is tuple else type(value) in SCALARS
 
 
 def _save(module: nn.Module) -> dict[str, _Saved]:

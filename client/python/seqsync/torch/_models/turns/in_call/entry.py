@@ -20,7 +20,7 @@ import inspect
 import threading
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -49,11 +49,18 @@ _MARK = "_seqsync_watched"
 _CHECKPOINTED = "it is checkpointed as a whole; checkpoint its layers"
 
 
+class Step(NamedTuple):
+    """A trainer's code in which all ranks are expected to make the same calls."""
+
+    main: WatchedModel | None  # the ranks meet there to find out whether they do
+    reads_only_loss: bool
+
+
 class _Thread(threading.local):
     is_whole = False  # it is inside a call that runs whole, with all its modules
     wrapped: WatchedModel | None = None  # whose wrapper it is in
     obstacle: str | None = None  # of the call that it is in
-    is_together = False  # all ranks are expected to make its calls
+    step: Step | None = None
 
 
 _thread = _Thread()
@@ -63,8 +70,8 @@ class _ObstacleError(Exception):
     """The call cannot take turns, on any rank."""
 
 
-class _OthersAreBehindError(Exception):
-    """They are at a call without gradients, which this rank has not made."""
+class _AloneError(Exception):
+    """Other ranks do not make the call."""
 
 
 def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None:
@@ -97,9 +104,13 @@ def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None
 
 def watch_if_new(module: nn.Module, run: VariableState) -> None:
     """For a model that a trainer has, and that may be in no wrapper."""
-    inner = wrappers.unwrap(module)
-    if _MARK not in vars(inner) and has_stack(inner):
+    if _is_new(wrappers.unwrap(module)):
         watch(module, run)
+
+
+def _is_new(module: nn.Module) -> bool:
+    """A loss may be a module that holds the trained model, and a teacher may be a copy of that."""
+    return has_stack(module) and not any(vars(x).get(_MARK) for x in module.modules())
 
 
 def watch_sharded(module: nn.Module, run: VariableState) -> None:
@@ -137,9 +148,22 @@ def _backbones(module: nn.Module) -> Iterator[nn.Module]:
                 yield from _backbones(child)
 
 
-def calling_together() -> contextlib.AbstractContextManager[None]:
-    """Surrounds code in which all ranks make the same calls, also without gradients."""
-    return patched(_thread, "is_together", True)
+def calling_together(
+    main: nn.Module | None, reads_only_loss: bool = False
+) -> contextlib.AbstractContextManager[None]:
+    """Surrounds a step, whose calls without gradients take turns too. Collective.
+
+    Args:
+        main: The trained model. None says that all ranks are certain to make the same calls.
+        reads_only_loss: Whether the step is known to ignore the outputs at padded positions.
+    """
+    model = None if main is None else vars(wrappers.unwrap(main)).get(_MARK)
+    if main is not None and not (model and model.is_on() and not _is_lazy(main)):
+        return contextlib.nullcontext()
+    if model:
+        with patched(holding.calls, "is_busy", True):
+            model.begin_call()
+    return patched(_thread, "step", Step(model, reads_only_loss))
 
 
 @contextlib.contextmanager
@@ -150,7 +174,7 @@ def finding_models(run: VariableState) -> Iterator[None]:
     """
 
     def notice(module: nn.Module, args: Args, kwargs: Kwargs) -> None:
-        if process.turn or _thread.is_whole or _MARK in vars(module):
+        if process.turn or _thread.is_whole or not _is_new(module):
             return
         watch(module, run)
         if has_long_input(by_name(module.forward, args, kwargs)):
@@ -160,7 +184,7 @@ def finding_models(run: VariableState) -> Iterator[None]:
                 handle.remove()
 
     modules = [x for x in gc.get_objects() if issubclass(type(x), nn.Module)]
-    known = {id(x) for module in modules if _MARK in vars(module) for x in module.modules()}
+    known = {id(x) for module in modules if vars(module).get(_MARK) for x in module.modules()}
     handles = {
         x: x.register_forward_pre_hook(notice, with_kwargs=True)
         for x in modules
@@ -177,7 +201,7 @@ def finding_models(run: VariableState) -> Iterator[None]:
 def _is_unwrapped_model(module: nn.Module) -> bool:
     if isinstance(module, torch.jit.ScriptModule) or wrappers.unwrap(module) is not module:
         return False
-    return type(module).forward is not nn.Module.forward and has_stack(module)
+    return type(module).forward is not nn.Module.forward and _is_new(module)
 
 
 def generate_in_turns(
@@ -244,7 +268,7 @@ def enter_forward(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
 @wrap.in_graphs(enter_call)
 @wrap.in_graphs(enter_forward)
 def _enter_in_graph(module: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> object:
-    if running.call is None and (torch.is_grad_enabled() or _thread.is_together):
+    if running.call is None and (torch.is_grad_enabled() or _thread.step is not None):
         return NotImplemented
     return method(*args, **kwargs)
 
@@ -275,7 +299,7 @@ def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wra
 
     is_wrapped = _thread.wrapped is model or called is not module
     kind, doubt = _doubt(model, module, is_wrapped, args, kwargs)
-    if doubt and kind not in model.trained_anyway and not _thread.is_together:
+    if doubt and kind not in model.trained_anyway and not _thread.step:
         result = yield from _run_whole(args, kwargs)
         _watch_for_training(model, kind, doubt, result)
         return result
@@ -325,9 +349,7 @@ def _warn_of_whole(model: WatchedModel, reason: str) -> None:
 
 def _warn_of_first_call(model: WatchedModel, reason: str) -> None:
     name = type(model.module).__name__
-    _warn_of_whole(
-        model, f"{name} ran unsplit at first, since {reason}; later calls are split"
-    )
+    _warn_of_whole(model, f"{name} ran unsplit at first, since {reason}; later calls are split")
 
 
 # Which calls train
@@ -335,7 +357,7 @@ def _warn_of_first_call(model: WatchedModel, reason: str) -> None:
 
 def _may_take_turns(model: WatchedModel, kwargs: Kwargs) -> bool:
     is_decoding = kwargs.get("past_key_values") is not None
-    if not (torch.is_grad_enabled() or (_thread.is_together and not is_decoding)):
+    if not (torch.is_grad_enabled() or (_thread.step and not is_decoding)):
         return False
     if not model.is_on():
         return False
@@ -386,9 +408,13 @@ def _obstacle(model: WatchedModel, module: nn.Module) -> str | None:
         return _CHECKPOINTED
     if any(isinstance(x, nn.SyncBatchNorm) and x.training for x in module.modules()):
         return "its SyncBatchNorm needs the batches of all ranks at once"
-    if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
+    if _is_lazy(module):
         return "a lazy layer has not had its first call"
     return model.obstacles.get(module) or model.reducer.why_unknown()
+
+
+def _is_lazy(module: nn.Module) -> bool:
+    return any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers())))
 
 
 # The beginning of the turns
@@ -407,15 +433,32 @@ def _begin(
     model.line = source_line()
     model.local_gradients.check()
     with patched(holding.calls, "is_busy", True):
-        if model.adapter is None:
-            model.start()
-            holding.install()
         inputs = by_name(module.forward, args, kwargs)
-        while model.have_all_come():
-            with contextlib.suppress(_OthersAreBehindError):
-                return _agree(model, module, _taking_inputs(method, len(args)), inputs)
-        _warn_of_whole(model, f"other ranks do not make the call at {model.line}")
-        return None
+        main = _thread.step and _thread.step.main
+        try:
+            if main and main is not model:  # to start it, all ranks must come
+                rows = _meet(main, Meeting.OPTIONAL_CALL, 0, _kind_of(module, "beside"))
+                if len({kind for _, kind, *_ in rows}) > 1:
+                    raise _AloneError
+            model.begin_call()
+            return _agree(model, module, _taking_inputs(method, len(args)), inputs)
+        except _AloneError:
+            _warn_of_whole(model, f"other ranks do not make the call at {model.line}")
+            return None
+
+
+def _kind_of(module: nn.Module, *details: object) -> int:
+    return zlib.crc32(repr((type(module).__name__, *details)).encode())
+
+
+def _meet(model: WatchedModel, reason: Meeting, *values: int) -> list[list[int]]:
+    """Returns the `values` of all ranks, or raises if the others do not make the call."""
+    while model.have_all_come():
+        if rows := model.meet(reason, 0, *values):
+            return rows
+        if reason is Meeting.OPTIONAL_CALL:
+            break
+    raise _AloneError
 
 
 def _taking_inputs(method: Method, positional: int) -> Callable[[Inputs], Any]:
@@ -431,29 +474,26 @@ def _agree(
 ) -> CallInTurns | None:
     runtime = model.runtime
     device = streams.device_of(runtime.device)
+    has_gradients = torch.is_grad_enabled()
+    reason = Meeting.CALL if has_gradients else Meeting.OPTIONAL_CALL
     try:
         arguments = request.pack_arguments(inputs, device)
     except UnsupportedError as error:
-        model.meet(Meeting.CALL, 0, -1)
+        _meet(model, reason, -1)
         raise _ObstacleError(str(error)) from None
     size = len(arguments.data) + sum(x.nbytes for x in arguments.tensors)
     if not (has_stack(module) or has_long_input(inputs)):  # such as a small head
         size = 0
     kept = [type(x).__name__ for x in request.kept_on_rank(arguments)]
     autocast = torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type)
-    kind = zlib.crc32(repr((type(module).__name__, kept, autocast)).encode())
-    has_gradients = torch.is_grad_enabled()
+    kind = _kind_of(module, kept, autocast)
     expects_wait = has_gradients and model.expects_wait()
     gradients = model.needs_own_gradients(), model.local_gradients.are_mixed
-    rows = model.meet(Meeting.CALL, 0, size, kind, has_gradients, expects_wait, *gradients)
-    sizes, kinds, have_gradients, waits, need_own, are_mixed = zip(*rows, strict=True)
+    rows = _meet(model, reason, size, kind, expects_wait, *gradients)
+    sizes, kinds, waits, need_own, are_mixed = zip(*rows, strict=True)
     if min(sizes) < 0:
         raise _ObstacleError("an argument of another rank cannot be copied between ranks")
-    if len(set(have_gradients)) > 1:
-        if has_gradients:
-            raise _OthersAreBehindError
-        raise _ObstacleError("other ranks do not make the call without gradients")
-    if len(set(are_mixed)) > 1:
+    if has_gradients and len(set(are_mixed)) > 1:
         raise UnsupportedError(
             f"before the call at {model.line}, only some ranks have cleared gradients that had no "
             "average yet, and so were mixed with those of other ranks' batches; clear them on all"
@@ -466,7 +506,10 @@ def _agree(
     # The longest comes first: it runs while there are no gradients yet, and is never replayed.
     sizes = [row[0] for row in model.own_group(rows)]
     owners = sorted(range(len(sizes)), key=lambda rank: -sizes[rank])
-    saved = request.Request(runtime, module, method, inputs, arguments, model.changing.get(module))
+    changing = model.changing.get(module)
+    is_averaged = model.reducer.must_be_called
+    saved = request.Request(runtime, module, method, inputs, arguments, changing, is_averaged)
+    saved.needs_padding = not (_thread.step and _thread.step.reads_only_loss)
     for p in saved.trainable():
         model.add_weight(p)
     return CallInTurns(model, saved, owners, model.next_number(), not any(waits), any(need_own))

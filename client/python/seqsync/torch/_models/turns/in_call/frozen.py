@@ -21,12 +21,19 @@ from seqsync.torch._transport.parts import parts_of
 class FrozenWeights:
     """Those of one call. Creating it is collective.
 
-    `unused` has the ids of the weights that the call cannot reach.
-    `wait_for_threads` lets a block swapper finish, whose memory holds another block until then.
+    Args:
+        runtime: That of the model.
+        unused: The ids of the weights that the call cannot reach.
+        lends_all: Whether the trainable weights may differ too.
+        wait_for_threads: Lets a block swapper finish, whose memory holds another block until then.
     """
 
     def __init__(
-        self, runtime: Runtime, unused: set[int], wait_for_threads: Callable[[], None]
+        self,
+        runtime: Runtime,
+        unused: set[int],
+        lends_all: bool,
+        wait_for_threads: Callable[[], None],
     ) -> None:
         self._group = runtime.group
         self._device = runtime.device
@@ -36,10 +43,12 @@ class FrozenWeights:
         self._parked: list[Tensor] = []
         self._borrowed: int | None = None  # the version that is in place of this rank's
         named = weights.of_module(runtime.settings.module, runtime.parameters.by_name())
+        used = {k: x for k, x in named.items() if id(x) not in unused}
         frozen = {
-            k: x for k, x in named.items() if isinstance(x, nn.Parameter) and not x.requires_grad
+            k: x
+            for k, x in used.items()
+            if isinstance(x, nn.Parameter) and (lends_all or not x.requires_grad)
         }
-        frozen = {k: x for k, x in frozen.items() if id(x) not in unused}
         if self._group.compare(frozen=differences.digests(differences.parts_by_name(frozen), ())):
             self._find_differing(frozen)
 

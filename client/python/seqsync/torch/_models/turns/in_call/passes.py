@@ -127,9 +127,7 @@ class Passes:
         log = OperandLog()
         with request.state.installed(view) as (end, edits), patched(operand_log.active, "log", log):
             streams.set_states(device, random_states)
-            # A script that passes labels usually reads only the loss, except in an evaluation.
-            may_skip_padding = request.has_gradients and inputs.get("labels") is not None
-            with patched(running, "needs_padding", not may_skip_padding):
+            with patched(running, "needs_padding", request.needs_padding):
                 value = request.method(inputs)
             random_states = streams.get_states(device)
         drops_cache = hasattr(request.module, "config") and not _asks_for_cache(inputs)

@@ -79,6 +79,7 @@ class Request:
         inputs: The script's arguments.
         arguments: The result of `pack_arguments`.
         changing: See `SavedState`.
+        is_averaged: Whether a wrapper has made the ranks' trainable weights equal.
     """
 
     def __init__(
@@ -89,11 +90,13 @@ class Request:
         inputs: Inputs,
         arguments: Packed,
         changing: set[str] | None,
+        is_averaged: bool,
     ) -> None:
         self.runtime = runtime
         self.module = module
         self.method = method
         self.has_gradients = torch.is_grad_enabled()
+        self.needs_padding = True  # unless the script is known to read only the loss
         self.device = runtime.device
         self.stream_device = streams.device_of(self.device)
         self.surroundings = Surroundings(self.stream_device)
@@ -105,7 +108,9 @@ class Request:
         # Beside a backbone, the model may have an average of it, which the script updates.
         self.unused = set(map(id, runtime.settings.module.parameters()))
         self.unused -= {id(p) for p, _ in self._trainable}
-        self.frozen = FrozenWeights(runtime, self.unused, reach.wait_for_threads)
+        # A trainer may evaluate before DDP has given all ranks the first weights of rank 0.
+        lends_all = not (self.has_gradients or is_averaged)
+        self.frozen = FrozenWeights(runtime, self.unused, lends_all, reach.wait_for_threads)
         self.state = SavedState(reach, changing)
         lent = self.state.to_lend(runtime.group, self.stream_device)
         state = pack((streams.get_states(self.stream_device), lent), "an attribute", to_send=True)

@@ -17,11 +17,12 @@ from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.turns.adapter import TurnAdapter, adapters_for
+from seqsync.torch._models.turns.in_call import holding
 from seqsync.torch._models.turns.in_call.hold_times import HoldTimes
 from seqsync.torch._models.turns.in_call.local_gradients import LocalGradients
 from seqsync.torch._models.turns.in_call.reducers import Reducer
 
-_MEETING_VALUES = 6  # all meetings have as many, so that ranks at different ones can tell
+_MEETING_VALUES = 5  # all meetings have as many, so that ranks at different ones can tell
 _ABSENCES = "TIMEOUT", "WORKER_LOST", "INVALID"
 
 _models: weakref.WeakValueDictionary[int, WatchedModel] = weakref.WeakValueDictionary()
@@ -55,6 +56,7 @@ class Meeting(enum.IntEnum):
     HOLDER = 2  # until the owner of the running turn brings its gradients, or lets the others go
     BACKWARD = 3
     DERIVATIVE = 4
+    OPTIONAL_CALL = 5  # which runs whole unless all ranks make it
 
 
 def models() -> list[WatchedModel]:
@@ -129,18 +131,25 @@ class WatchedModel:
             return any(map(replicas.is_marked_equal, self.module.parameters()))
         return not isinstance(adapter, TurnAdapter)
 
-    def start(self) -> None:
+    def _start(self) -> None:
         """Precedes the first call that takes turns. Collective."""
         options = self.run.start()
         (adapter,) = adapters_for([self.module], self.run.size(), keeps_weights=True, **options)
         self.reducer.check_ranks(adapter.context.runtime.everyone.size)
-        adapter.is_in_zero |= self.reducer.communicates
         adapter.is_watched = True
         self.adapter = adapter
         self.holds = HoldTimes(self.runtime.device)
-        self._in_step = self.communicates
+        holding.install()
+
+    def begin_call(self) -> None:
+        """Precedes the meeting for a call. A trainer may wrap a model that it has evaluated."""
+        if self.adapter is None:
+            self._start()
+        assert self.adapter
+        self.adapter.is_in_zero |= self.reducer.communicates
+        was_in_step, self._in_step = self._in_step, self.communicates
         # Whatever first needs the other ranks must not interrupt a layer that gathers its weights.
-        self._had_waited = self._in_step
+        self._had_waited |= self._in_step and not was_in_step
 
     # Weights
 
@@ -210,10 +219,11 @@ class WatchedModel:
 
     def meet_for_backward(self, number: int) -> None:
         """Another rank may make further calls first, which then run whole. Collective."""
-        while not self._in_step and Intent.CALL in self._intents_of_all(Intent.CONTINUE):
-            pass  # each handshake has its deadline
+        has_met = False
+        while not has_met:  # each round has its deadline
+            if self._in_step or Intent.CALL not in self._intents_of_all(Intent.CONTINUE):
+                has_met = bool(self.meet(Meeting.BACKWARD, number))
         self.others_are_in_backward = False
-        self.meet(Meeting.BACKWARD, number)
 
     def _intents_of_all(self, intent: Intent) -> set[Intent]:
         assert self.adapter
@@ -224,19 +234,27 @@ class WatchedModel:
             raise self.explained(error) from None
 
     def meet(self, reason: Meeting, number: int, *values: int) -> list[list[int]]:
-        """Returns the `values` of the ranks that run in step with this one. Collective."""
+        """Returns the `values` of the ranks that run in step with this one. Collective.
+
+        If only some of them are at an optional call, it returns none. The others meet again.
+        """
+        rows = self._exchange(reason, number, values)
+        if len({row[0] == Meeting.OPTIONAL_CALL for row in rows}) > 1:
+            return []
+        if len({tuple(row[:2]) for row in rows}) > 1:
+            raise self.explained(UnsupportedError("the ranks are at different lines", "INVALID"))
+        self._calls = max(row[2] for row in rows)  # they may differ after an error
+        return [row[3:] for row in rows]
+
+    def _exchange(self, reason: Meeting, number: int, values: tuple[int, ...]) -> list[list[int]]:
         runtime = self.runtime
         padded = *values, *[0] * (_MEETING_VALUES - len(values))
         try:
             runtime.revive()
             ranks = runtime.everyone if self._in_step else runtime.group
-            rows = ranks.numbers(reason, number, self._calls, *padded)
+            return ranks.numbers(reason, number, self._calls, *padded)
         except Error as error:
             raise self.explained(error) from None
-        if len({tuple(row[:2]) for row in rows}) > 1:
-            raise self.explained(UnsupportedError("the ranks are at different lines", "INVALID"))
-        self._calls = max(row[2] for row in rows)  # they may differ after an error
-        return [row[3:] for row in rows]
 
     def next_number(self, reason: Meeting | None = None, number: int = 0) -> int:
         """Returns the number of a new call, after a meeting or with one for `reason`."""
