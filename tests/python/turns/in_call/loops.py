@@ -530,7 +530,9 @@ def language_model(job):
         if step == 0:
             lengths = torch.tensor([[999], [50], [999], [20]], device=x.device)
             mask = torch.arange(ids.shape[1], device=x.device) < lengths
-            return model(input_ids=ids, attention_mask=mask, labels=ids.where(mask, -100)).loss
+            output = model(input_ids=ids, attention_mask=mask, labels=ids.where(mask, -100))
+            assert not (hasattr(output.logits, "term") and output.logits.term.is_observed)
+            return output.loss
         output = model(input_ids=ids, output_hidden_states=step == 2)
         assert not os.environ.get("SEQSYNC_SPLIT") or type(output.logits) is not torch.Tensor
         loss = F.cross_entropy(output.logits[:, :-1].flatten(0, 1), ids[:, 1:].flatten())

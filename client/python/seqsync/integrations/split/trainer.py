@@ -21,7 +21,7 @@ from seqsync.integrations import trl, versions, wrap_method
 from seqsync.integrations.generation import Predictions, wrapping_generate
 from seqsync.integrations.split import late_metrics
 from seqsync.integrations.split.session import SplitRun
-from seqsync.torch._models.turns.in_call import entry, logits
+from seqsync.torch._models.turns.in_call import entry, logits, watching
 
 Method = Callable[..., Any]
 
@@ -58,7 +58,7 @@ class _Steps:
         for model in _modules_of(self._trainer):
             if model not in self._seen:
                 self._seen.add(model)
-                entry.watch_if_new(model, self._session)
+                watching.watch_if_new(model, self._session)
         with entry.calling_together(main, reads_only_loss):
             yield
 
@@ -70,7 +70,7 @@ class _Steps:
             stack.enter_context(self.step(trainer.model, _reads_only_loss(trainer)))
             if not self._has_trained:
                 self._has_trained = True
-                stack.enter_context(entry.finding_models(self._session))
+                stack.enter_context(watching.finding_models(self._session))
             stack.enter_context(late_metrics.if_known(self._trainer))
             return step(*args, **kwargs)
 

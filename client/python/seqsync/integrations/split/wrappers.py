@@ -51,9 +51,9 @@ class Wrappers:
     def _watch(self, model: object, optimizer: object = None) -> None:
         nn = sys.modules["torch.nn"]
         if isinstance(model, nn.Module) and self._is_wanted():
-            from seqsync.torch._models.turns.in_call import entry
+            from seqsync.torch._models.turns.in_call import watching
 
-            entry.watch(model, self._session, optimizer)
+            watching.watch(model, self._session, optimizer)
 
     def _is_wanted(self) -> bool:
         return not self._thread.is_preparing and not self._session.is_off()
@@ -70,10 +70,10 @@ class Wrappers:
     ) -> None:
         original(state, modules, *args, **kwargs)
         if self._is_wanted():
-            from seqsync.torch._models.turns.in_call import entry
+            from seqsync.torch._models.turns.in_call import watching
 
             for module in modules if isinstance(modules, tuple) else [modules]:
-                entry.watch_sharded(module, self._session)
+                watching.watch_sharded(module, self._session)
 
     def deepspeed(self, original: Method, engine: Any, *args: Any, **kwargs: Any) -> None:
         versions.check("deepspeed")

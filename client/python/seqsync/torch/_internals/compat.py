@@ -270,7 +270,7 @@ class ActiveModes(NamedTuple):
 
 def active_modes() -> ActiveModes:
     return ActiveModes(
-        torch.overrides._get_current_function_mode_stack(),  # type: ignore[no-untyped-call]
+        torch.overrides._get_current_function_mode_stack(),
         torch.utils._python_dispatch._get_current_dispatch_mode_stack(),
     )
 
@@ -666,7 +666,7 @@ def make_ddp_dynamic(ddp: Any) -> None:
     names = ddp._build_debug_param_to_name_mapping(weights)
     ddp._ddp_init_helper(weights, are_sparse, names, False)
     for hook, state in ddp._comm_hooks:
-        torch.distributed._register_comm_hook(ddp.reducer, state, hook)
+        torch.distributed._register_comm_hook(ddp.reducer, state, hook)  # type: ignore[attr-defined]
 
 
 def experimental_option_of_ddp(ddp: Any) -> str | None:

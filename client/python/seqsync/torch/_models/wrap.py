@@ -129,7 +129,7 @@ def run(
         while not is_done:
             try:
                 if value is _METHOD:
-                    result = [functools.partial(_call_later, compiler, module, inner)]
+                    result: list[object] = [functools.partial(_call_later, compiler, module, inner)]
                 else:
                     result = [_call(compiler, module, inner, *value)]
             except BaseException as error:

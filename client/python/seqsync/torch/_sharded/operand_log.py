@@ -30,10 +30,12 @@ _NUMBERS = bool, int, float, complex, torch.dtype
 # These read no values of their other operands, and may name this rank's device.
 _CONVERSIONS = frozenset("to cuda type type_as view_as reshape_as expand_as".split())
 # Between the line that calls an operator and `OperandLog.run`, frames come from these modules.
-_PASSING = "torch.", "seqsync._patches", "seqsync.torch._sharded.dispatch"
-_PASSING += "seqsync.torch._sharded.tensor", "seqsync.torch._sharded.interop.custom"
-_PASSING += "seqsync.torch._sharded.interop.functions", "seqsync.torch._sharded.interop.xformers"
-_PASSING += "seqsync.torch._sharded.reporting.observer", "seqsync.torch._sharded.operand_log"
+_PASSING = (
+    *("torch.", "seqsync._patches", "seqsync.torch._sharded.dispatch"),
+    *("seqsync.torch._sharded.tensor", "seqsync.torch._sharded.interop.custom"),
+    *("seqsync.torch._sharded.interop.functions", "seqsync.torch._sharded.interop.xformers"),
+    *("seqsync.torch._sharded.reporting.observer", "seqsync.torch._sharded.operand_log"),
+)
 
 
 class LoggedOperator(NamedTuple):

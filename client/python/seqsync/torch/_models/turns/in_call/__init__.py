@@ -2,7 +2,8 @@
 
 Read these first, in this order:
 
-    entry.py            which calls take turns
+    entry.py            which calls take turns; watching.py wraps a model for it
+    beginning.py        how the ranks agree on them
     relay.py            their order: the relay and the replay
     passes.py           the forward and the backward pass of one turn
 

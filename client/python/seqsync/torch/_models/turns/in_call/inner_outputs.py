@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError
+from seqsync.torch._internals import compat
 from seqsync.torch._models.turns.in_call import gradients
 
 # Their hooks only start work before the backward pass, whatever the gradient is.
@@ -43,7 +44,8 @@ class InnerOutputs:
     def __init__(self, tensors: Sequence[Tensor] = ()) -> None:
         self._outputs = []
         for x in tensors:
-            with x.register_hook(lambda _: None) as handle:  # type: ignore[no-untyped-call]
+            # Deferred logits would take this hook for one that needs their whole gradient.
+            with compat.without_subclasses(), x.register_hook(lambda _: None) as handle:
                 self._outputs.append(_Output(weakref.ref(x), handle.hooks_dict_ref()))
 
     def check(self, inputs: Sequence[object], call_line: str) -> None:

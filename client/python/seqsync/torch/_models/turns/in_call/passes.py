@@ -170,7 +170,7 @@ class Passes:
             found = torch.autograd.grad(
                 [x for x, _ in used],
                 wanted,
-                [grad for _, grad in used],  # type: ignore[misc]
+                [grad for _, grad in used],
                 create_graph=derivative.create_graph,
                 allow_unused=True,
             )

@@ -238,6 +238,7 @@ class DeepSpeedReducer(Reducer):
                 self._has_bucket = False
                 with wrappers.accumulating([engine]):
                     engine.allreduce_gradients()
+            ending: _patches.Patch
             if not is_last or (self._outside and not self._ends_itself):
                 ending = wrappers.accumulating([engine])
             else:

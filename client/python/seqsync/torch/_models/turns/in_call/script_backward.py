@@ -28,7 +28,7 @@ from seqsync.torch._models.turns.in_call.watched import WatchedModel
 def install() -> None:
     _patches.script_backward(compat.uncompiled(_run, recursive=False))
     _patches.before_optimizer_step(_before_step)
-    _patches.ddp_arming(torch.distributed.Reducer, _takes_over_arming)
+    _patches.ddp_arming(torch.distributed.Reducer, _takes_over_arming)  # type: ignore[attr-defined]
 
 
 def _takes_over_arming(native: object) -> bool:

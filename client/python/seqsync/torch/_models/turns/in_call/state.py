@@ -156,7 +156,7 @@ class SavedState:
         view: View = (
             {} if is_own else {k: x for k, x in lent.generators.items() if k in self._saved}
         )
-        new_objects = {}
+        new_objects: View = {}
         for path, values in lent.values.items():
             if path not in self._containers:
                 continue
@@ -207,8 +207,8 @@ class SavedState:
             for path in sorted((end.keys() | view.keys()) - opaque.keys()):
                 start = view.get(path, self._saved[path])
                 edit = contents.edit_between(start, end.get(path, self._saved[path]))
-                if edit := self._without_own_work(path, start, edit, (present, end)):
-                    edits[path] = edit
+                if result := self._without_own_work(path, start, edit, (present, end)):
+                    edits[path] = result
             self._load(present, end)
 
     def keep(self, end: View) -> None:

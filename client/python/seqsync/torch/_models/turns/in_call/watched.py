@@ -10,7 +10,7 @@ from typing import Any, Protocol
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import experts, owners, replicas
 from seqsync.torch._core.handshakes import Intent
 from seqsync.torch._core.runtime import Runtime
@@ -21,6 +21,8 @@ from seqsync.torch._models.turns.in_call import holding
 from seqsync.torch._models.turns.in_call.hold_times import HoldTimes
 from seqsync.torch._models.turns.in_call.local_gradients import LocalGradients
 from seqsync.torch._models.turns.in_call.reducers import Reducer
+
+MARK = "_seqsync_watched"  # the attribute of a module that has its `WatchedModel`
 
 _MEETING_VALUES = 5  # all meetings have as many, so that ranks at different ones can tell
 _ABSENCES = "TIMEOUT", "WORKER_LOST", "INVALID"
@@ -150,6 +152,14 @@ class WatchedModel:
         was_in_step, self._in_step = self._in_step, self.communicates
         # Whatever first needs the other ranks must not interrupt a layer that gathers its weights.
         self._had_waited |= self._in_step and not was_in_step
+
+    def warn_of_whole(self, reason: str) -> None:
+        self.run.note_whole(reason)
+        warn(f"a call saves no memory: {reason}", key="whole call", scope=self)
+
+    def warn_of_first_call(self, reason: str) -> None:
+        name = type(self.module).__name__
+        self.warn_of_whole(f"{name} ran unsplit at first, since {reason}; later calls are split")
 
     # Weights
 

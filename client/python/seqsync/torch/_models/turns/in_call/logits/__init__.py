@@ -77,9 +77,8 @@ def padded(
         if path not in deferred:
             return numbers
         index = (numbers.flatten() - pad_index - 1).clamp(min=0)
-        return deferred[path][(*[slice(None)] * dim, index)].masked_fill(
-            numbers == pad_index, pad_index
-        )
+        subscript: Any = *[slice(None)] * dim, index
+        return deferred[path][subscript].masked_fill(numbers == pad_index, pad_index)
 
     (stand_ins,) = map_tensors([values], positions)
     return map_tensors([pad(stand_ins, dim, pad_index, pad_first)], rows)[0]
