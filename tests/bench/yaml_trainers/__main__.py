@@ -16,10 +16,11 @@ from pathlib import Path
 
 from result_rows import argument_parser, exact_row, finish, print_rows
 from runs import HERE, Runner, read_weights
-from tools import RANKS, SPLIT, TOOLS
+from tools import MAX_TOKENS, RANKS, SPLIT, TOOLS
 
 TOP = HERE.parents[2]
 LIBRARIES = "torch", "transformers", "trl", "accelerate", "peft"
+HIDDEN_BYTES = 64 * 4  # of a token, in the model of inputs.py
 COSTS = "time", "per_sec", "speed", "memory"  # in the names of metrics
 
 
@@ -94,7 +95,9 @@ def measure(case, run, reference):
     yield "FLOPs not split", 1 - min(x["split_share"] for x in reports), "ratio", 0.01
     yield "activations of a rank", max(x["activation_share"] for x in reports), "ratio", 0.6
     gathered = max(x["gathered_bytes"] for x in reports) / 1024
-    yield "gathered in a call", gathered, "KiB", 16
+    # In a turn, the owner gets the head's input for up to two samples, but no logits.
+    head_input = 2 * MAX_TOKENS * HIDDEN_BYTES // 1024 if case.variable == SPLIT else 0
+    yield "gathered in a call", gathered, "KiB", 16 + head_input
 
     if case.variable == SPLIT:
         yield "error of any metric", error_of_metrics(run, reference), "relative", 1e-4

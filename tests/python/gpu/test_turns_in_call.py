@@ -9,9 +9,10 @@ import torch.distributed as dist
 from torch import nn
 from turns.in_call import loops, states, test_drawn
 from turns.in_call.support import Job, compare, error
-from turns.support import set_variable
+from turns.support import flat_state, set_variable
 from versions import needs
 
+import seqsync.torch
 from gpu.support import process_group
 
 pytestmark = [pytest.mark.slow, pytest.mark.thorough]
@@ -123,3 +124,62 @@ def test_the_peak_of_the_fullest_rank(gpus, tmp_path, workers, target):
     shares, *_ = gpus(shares_of_memory, tmp_path, workers=workers, env=WITHOUT_VALUES)
     print("relay, replay, loss from the logits:", *(f"{share:.2f}" for share in shares))
     assert max(shares) <= target
+
+
+def peak_of_evaluation(folder):
+    import transformers
+
+    ids = torch.randint(32768, (8192,))
+    rows = [{"input_ids": x, "labels": x} for x in (ids, ids[:6000])]
+    arguments = transformers.TrainingArguments(folder, per_device_eval_batch_size=1, report_to=[])
+    trainer = transformers.Trainer(
+        language_model(), arguments, eval_dataset=rows, compute_metrics=lambda _: {},
+        preprocess_logits_for_metrics=lambda logits, _: logits.argmax(-1),
+    )  # fmt: skip
+    before = torch.cuda.memory_allocated()
+    torch.cuda.reset_peak_memory_stats()
+    trainer.evaluate()
+    return torch.cuda.max_memory_allocated() - before
+
+
+def share_of_evaluation(folder):
+    join(folder)
+    plain = peak_of_evaluation(folder)
+    set_variable(2)
+    return peak_of_evaluation(folder), plain
+
+
+def test_the_peak_of_an_evaluation_with_an_argmax(gpus, tmp_path):
+    imports = ["transformers.trainer"]
+    peaks = gpus(share_of_evaluation, tmp_path, imports=imports, env=WITHOUT_VALUES)
+    split, plain = zip(*peaks, strict=True)
+    print(f"evaluation: {max(split) / max(plain):.2f}")
+    assert max(split) <= 0.6 * max(plain)
+
+
+def with_sharded_trainer(folder):
+    import transformers
+    from test_integrations import SGD, assert_same, padded, samples
+    from tiny_models import tiny
+
+    def run():
+        options = SGD | {"use_cpu": False, "fsdp": True, "eval_strategy": "steps", "eval_steps": 2}
+        arguments = transformers.TrainingArguments(folder, **options, fsdp_config={"version": 2})
+        model = tiny()
+        start = flat_state(model)
+        trainer = transformers.Trainer(model, arguments, padded, samples(), samples()[:4])
+        trainer.train()
+        change = flat_state(model).cpu() - start
+        return {"FSDP2": (trainer.state.log_history, change.numpy())}, model
+
+    join(folder)
+    expected, _ = run()
+    set_variable(2)
+    actual, model = run()
+    assert_same(actual, expected)
+    assert seqsync.torch.explain(model).split_share > 0.9
+
+
+@needs("transformers", "5.0", "this form of its options")
+def test_trainer_with_fsdp(gpus, tmp_path):
+    gpus(with_sharded_trainer, tmp_path, imports=["transformers.trainer"])

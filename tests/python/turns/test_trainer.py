@@ -21,9 +21,10 @@ from test_integrations import (
 )
 from test_zero_3 import configuration, gathered
 from tiny_models import tiny
-from versions import has
+from versions import has, needs
 
 import seqsync.torch
+from seqsync.torch._core import handshakes
 from turns.support import launch as launch
 from turns.support import set_variable
 from turns.support import with_deepspeed as with_deepspeed
@@ -193,6 +194,8 @@ def with_judge(folder, **options):
             return self.weight(inputs, 0) * model(**inputs).loss * self.weight(inputs, 1)
 
     arguments = transformers.TrainingArguments(folder, **SGD | options)
+    # No rank may have to notice that the other has gone on to a collective.
+    handshakes._POST_AFTER_SECONDS[handshakes.Intent.CALL] = float("inf")
     trainer = Judging(copy.deepcopy(initial_model()), arguments, padded, samples())
     trainer.judge = copy.deepcopy(initial_model()).eval()
     with warnings.catch_warnings():
@@ -235,6 +238,28 @@ def _with_teacher_in_a_closure(folder):
 def test_a_teacher_that_the_trainer_does_not_have_gets_one_warning(launch, tmp_path):
     importlib.import_module("transformers.trainer")
     launch(_with_teacher_in_a_closure, tmp_path)
+
+
+def with_options(folder, **options):
+    options = SGD | EVALUATING | {"max_steps": 2, "gradient_accumulation_steps": 2} | options
+    arguments = transformers.TrainingArguments(folder, **options)
+    trainer = transformers.Trainer(tiny(), arguments, padded, samples(), samples()[:4])
+    return {"bf16" if arguments.bf16 else "float32": trained(trainer)}
+
+
+@pytest.mark.thorough
+def test_two_groups_with_checkpoints_in_bf16(launch, tmp_path):
+    importlib.import_module("transformers.trainer")
+    cases = functools.partial(with_options, bf16=True, gradient_checkpointing=True)
+    launch(compare, cases, tmp_path, workers=4)
+
+
+@pytest.mark.thorough
+@needs("torch", "2.12", "compiling a split model")
+def test_a_compiled_model(launch, tmp_path):
+    importlib.import_module("transformers.trainer")
+    cases = functools.partial(with_options, torch_compile=True, torch_compile_backend="eager")
+    launch(compare, cases, tmp_path)
 
 
 initial_model = functools.cache(tiny)  # after a run, transformers would build it under zero.Init

@@ -109,9 +109,11 @@ def _reads_only_loss(trainer: Any) -> bool:
 
 
 def _modules_of(trainer: Any) -> Iterator[nn.Module]:
-    """Yields its model first, and then the others, which may be in a list or a dict."""
+    """Yields its model first, and then the others, which may be in a container."""
     for value in (trainer.model, *vars(trainer).values()):
-        items = value.values() if type(value) is dict else value if type(value) is list else [value]
+        if type(value) is dict:
+            value = list(value.values())
+        items = value if type(value) in (list, tuple) else [value]
         yield from (x for x in items if isinstance(x, nn.Module))
 
 

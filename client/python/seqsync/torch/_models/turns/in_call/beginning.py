@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import zlib
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -70,6 +71,13 @@ def begin(
         except _AloneError:
             model.warn_of_whole(f"other ranks do not make the call at {model.line}")
             return None
+
+
+def meet_before_buffers(model: WatchedModel) -> None:
+    """A rank at a further call would take seconds to notice that this one waits in a broadcast."""
+    holding.release("another call")
+    with patched(holding.calls, "is_busy", True), contextlib.suppress(_AloneError):
+        _meet(model, Meeting.BUFFERS)
 
 
 def _obstacle(model: WatchedModel, module: nn.Module) -> str | None:

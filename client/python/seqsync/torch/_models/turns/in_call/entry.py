@@ -35,6 +35,7 @@ from seqsync.torch._models.turns.in_call.beginning import (
     TrainerStep,
     begin,
     is_lazy,
+    meet_before_buffers,
 )
 from seqsync.torch._models.turns.in_call.reach import Reach
 from seqsync.torch._models.turns.in_call.relay import NeedsAllBatches
@@ -63,6 +64,8 @@ def calling_together(
         main: The trained model. None says that all ranks are certain to make the same calls.
         reads_only_loss: Whether the step is known to ignore the outputs at padded positions.
     """
+    if main is None and thread.step:
+        return contextlib.nullcontext()
     model = None if main is None else vars(wrappers.unwrap(main)).get(MARK)
     if main is not None and not (model and model.is_on() and not is_lazy(main)):
         return contextlib.nullcontext()
@@ -110,6 +113,8 @@ def enter_ddp(ddp: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         return (yield args, kwargs)
     if holding.calls.held:  # DDP's own collectives would come with its lock taken
         holding.release("another call")
+    if thread.step and thread.step.main is model and reducer.broadcasts_buffers():
+        meet_before_buffers(model)
     with reducer.unarmed(), patched(thread, "wrapped", model):
         return (yield args, kwargs)
 

@@ -89,9 +89,15 @@ def _before_collective() -> None:
 
 def rules_out_turns(name: str, need: str) -> bool:
     """Returns whether a turn is running. Its call then starts again as the script's code."""
-    if calls.is_busy and operand_log.active.log is not None:
-        _note_obstacle(f"{name} at {source_line()} {need}")
-    return calls.is_busy and process.turn is not None
+    if not (calls.is_busy and process.turn):
+        return False
+    text = f"{name} at {source_line()} {need}"
+    if compat.in_backward():
+        raise UnsupportedError(
+            f"{text}, but is in the backward pass of a turn; move it behind that"
+        )
+    _note_obstacle(text)
+    return True
 
 
 def _note_obstacle(text: str) -> None:

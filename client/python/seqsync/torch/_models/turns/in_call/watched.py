@@ -58,7 +58,8 @@ class Meeting(enum.IntEnum):
     HOLDER = 2  # until the owner of the running turn brings its gradients, or lets the others go
     BACKWARD = 3
     DERIVATIVE = 4
-    OPTIONAL_CALL = 5  # which runs whole unless all ranks make it
+    BUFFERS = 5  # before DDP broadcasts them
+    OPTIONAL_CALL = 6  # which runs whole unless all ranks make it
 
 
 def models() -> list[WatchedModel]:

@@ -57,14 +57,16 @@ def computed(x: Tensor) -> Tensor:
 
 
 def padded(
-    pad: Callable[..., Any], values: Any, dim: int = 0, pad_index: int = 0, pad_first: bool = False
+    pad: Callable[..., Any], tensor: Any, dim: int = 0, pad_index: int = 0, pad_first: bool = False
 ) -> Any:
-    """Returns `pad(values, ...)` of accelerate, in which deferred logits stay deferred.
+    """Returns `pad(tensor, ...)` of accelerate, in which deferred logits stay deferred.
 
     It pads their positions in their place, and so makes the same collectives.
     """
     deferred = {
-        path: x for path, x in tensors_of([values]).items() if is_deferred(x) and dim < x.ndim - 1
+        path: x
+        for path, x in tensors_of([tensor]).items()
+        if is_deferred(x) and 0 <= dim < x.ndim - 1
     }
 
     def positions(path: str, x: Tensor) -> Tensor:
@@ -80,7 +82,7 @@ def padded(
         subscript: Any = *[slice(None)] * dim, index
         return deferred[path][subscript].masked_fill(numbers == pad_index, pad_index)
 
-    (stand_ins,) = map_tensors([values], positions)
+    (stand_ins,) = map_tensors([tensor], positions)
     return map_tensors([pad(stand_ins, dim, pad_index, pad_first)], rows)[0]
 
 
