@@ -37,6 +37,7 @@ def unchecked():
 
 @pytest.mark.slow
 @pytest.mark.thorough
+@pytest.mark.xdist_group("frameworks")
 @pytest.mark.parametrize("library", versions.FRAMEWORKS)
 def test_the_newest_tested_version_is_installed_and_has_the_names(library, monkeypatch, unchecked):
     monkeypatch.setenv("DS_ACCELERATOR", "cpu")
