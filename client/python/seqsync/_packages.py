@@ -27,6 +27,7 @@ typing_extensions   -       -            -      x          -        -
 lightning           x       -            -      -          x        x
 lightning_fabric    x       -            -      -          x        x
 pytorch_lightning   x       -            -      -          x        x
+lightning_utilities x       -            -      -          -        -
 torchmetrics        x       -            -      -          -        -
 datasets            -       -            -      -          x        x
 tokenizers          -       -            -      -          x        x

@@ -542,6 +542,31 @@ def language_model(job):
     job.train(model, loss_of)
 
 
+@expecting(warning="do not come straight from one linear layer")
+def lora_on_the_head(job):
+    """As loralib adds it. Its 16 MiB of logits go to their owner alone."""
+
+    class WithHead(Net):
+        def __init__(self):
+            super().__init__()
+            self.head = nn.Linear(WIDTH, 1 << 15)
+            self.lora = nn.Sequential(nn.Linear(WIDTH, 2), nn.Linear(2, 1 << 15))
+
+        def forward(self, x):
+            hidden = super().forward(x)
+            logits = self.head(hidden)
+            logits += self.lora(hidden)
+            return logits, logits[..., :4].square().mean()
+
+    model = job.wrap(WithHead)
+
+    def loss_of(_, step):
+        logits, penalty = model(torch.cat([job.batch(70 + job.rank) for _ in range(2)]))
+        return job.gathered(-logits.log_softmax(-1)[..., 7].mean() + penalty, step == 1)
+
+    job.train(model, loss_of, steps=2)
+
+
 def loss_on_padded_positions(job):
     model = job.wrap(llama)
 
@@ -607,6 +632,7 @@ FOR_DDP = (
     *(communication_hook, joining, barrier_and_new_group, modes_of_the_script),
     *(teacher_and_average, static_graph_set_later, more_calls_on_one_rank),
     *(checkpoint_of_the_model, loss_on_padded_positions, default_dtype_of_the_call),
+    lora_on_the_head,
 )
 FOR_FSDP = (
     *(reentrant_checkpoints, sync_chosen_after_the_call, retained_graph, head_in_the_loss),

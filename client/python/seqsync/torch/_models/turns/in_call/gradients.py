@@ -46,8 +46,11 @@ class Outputs:
         pairs = zip(tensors, self._given, strict=True)
         self.handles: list[Tensor] = [compat.raw_apply(_Handle)(*pair) for pair in pairs]
 
+    def zero(self, position: int) -> Tensor:
+        return self._zeros[position].contiguous()
+
     def zeros(self) -> list[Tensor]:
-        return [x.contiguous() for x in self._zeros]
+        return list(map(self.zero, range(len(self._zeros))))
 
     def loss(self, grads: Grads) -> Tensor:
         """Returns a scalar from which the outputs get `grads`, however a framework scales it."""

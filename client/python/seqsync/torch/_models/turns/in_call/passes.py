@@ -41,6 +41,7 @@ class _Graph(NamedTuple):
 
     leaves: list[Tensor]  # the arguments and attributes that need a gradient
     outputs: Outputs
+    only_on_owner: list[bool]  # for each of those
     state: View
 
 
@@ -131,19 +132,25 @@ class Passes:
                 value = request.method(inputs)
             random_states = streams.get_states(device)
         drops_cache = hasattr(request.module, "config") and not _asks_for_cache(inputs)
-        results = Results(self._group, value, edits | watch.edits(), watch.written(), drops_cache)
+        edits |= watch.edits()
+        owner = None if derivatives else self.owner
+        results = Results(self._group, value, edits, watch.written(), drops_cache, owner)
         del value
         for derivative in derivatives:
             with request.state.installed(end):
                 results = self._differentiate(results.tensors, leaves, derivative.unpack())
 
         tensors, results.tensors = results.tensors, []
-        log.add_outputs(type(request.module).__name__, tensors, self._model.line)
+        common = [x for i, x in enumerate(tensors) if i not in results.only_on_owner]
+        log.add_outputs(type(request.module).__name__, common, self._model.line)
         if self.is_own and self._first is None:
             self._note_unused_weights(log)
         self._has_tensor_hooks = log.has_tensor_hooks
         self._unchecked = Operands(log, device)
-        self._graph = _Graph(leaves, Outputs([x for x in tensors if x.requires_grad]), end)
+        used = [i for i, x in enumerate(tensors) if x.requires_grad]
+        only_on_owner = [i in results.only_on_owner for i in used]
+        self._graph = _Graph(leaves, Outputs([tensors[i] for i in used]), only_on_owner, end)
+        del common
         if self.is_own and self._first is None:
             self._unlink_unused(leaves)
         tensors = [x.detach().requires_grad_(x.requires_grad) for x in tensors if self.is_own]
@@ -232,13 +239,11 @@ class Passes:
         assert graph
         request = self._request
         device = request.stream_device
-        own = grads, only, random_states, torch.get_default_dtype()
-        sent = pack(own, "a gradient", to_send=True) if self.is_own else None
-        grads, only, random_states, dtype = broadcast(
-            self._group, self.owner, sent, device
-        ).unpack()
+        grads, (only, random_states, dtype) = self._share(
+            grads, graph, (only, random_states, torch.get_default_dtype())
+        )
         loss = graph.outputs.loss(self._scaled(grads, graph))
-        del grads, own, sent
+        del grads
 
         # The owner's backward pass changes its buffers and attributes as in the plain run.
         installed = request.state.installed(graph.state, with_opaque=not self.is_own)
@@ -252,6 +257,19 @@ class Passes:
             self.apply(results.unpack(results.tensors)[1])
         self._check()
         return self._sum_of_gradients(graph.leaves), random_states
+
+    def _share(self, grads: Grads, graph: _Graph, rest: object) -> tuple[Grads, Any]:
+        """Returns the owner's `grads` and `rest`. It keeps those of outputs that only it has."""
+        sent = None
+        if self.is_own:
+            pairs = zip(grads, graph.only_on_owner, strict=True)
+            shared = [True if is_kept and x is not None else x for x, is_kept in pairs]
+            sent = pack((shared, rest), "a gradient", to_send=True)
+        received = broadcast(self._group, self.owner, sent, self._request.stream_device)
+        shared, rest = received.unpack()
+        for i in (i for i, x in enumerate(shared) if x is True):
+            shared[i] = grads[i] if self.is_own else graph.outputs.zero(i)
+        return shared, rest
 
     def _keeping_gradients(self) -> contextlib.AbstractContextManager[None]:
         if not self._sums_on_owner:

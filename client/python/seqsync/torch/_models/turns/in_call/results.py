@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import sys
 from collections.abc import Sequence
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeGuard
 
 from torch import Tensor
 
@@ -23,7 +23,7 @@ from seqsync.torch._models.turns.in_call.logits.tensor import LARGE_BYTES
 from seqsync.torch._models.turns.in_call.state import Edits
 from seqsync.torch._sharded.call import agreed, source_line
 from seqsync.torch._sharded.logits.head_chunks import Transform
-from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split
+from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split, whole_on_rank
 from seqsync.torch._transport.group import Group
 
 _VOCABULARY = 1 << 13  # the fewest classes that are taken for one; features are narrower
@@ -58,6 +58,7 @@ class Results:
         edits: What it has changed in containers.
         written: The tensors among its arguments that it has changed in place, by position.
         drops_cache: Whether the script has not asked for a KV cache.
+        owner: The only rank that needs them. With None, all do.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class Results:
         edits: Edits,
         written: dict[int, Tensor],
         drops_cache: bool = False,
+        owner: int | None = None,
     ) -> None:
         common = _common_paths(group, edits)
         self._other_edits = {path: x for path, x in edits.items() if path not in common}
@@ -80,15 +82,21 @@ class Results:
         # For each tensor, the steps and the number of operands of its head, if it has one.
         self._heads: list[tuple[Sequence[Transform], int] | None] = []
         self.tensors: list[Tensor] = []
+        self.only_on_owner: set[int] = set()  # the positions of those that are empty elsewhere
         sources = []
         with agreed():
             for x in packed.tensors:
                 head = own_logits.head_of(x)
-                if head is None:
-                    _warn_if_logits(x)
                 sources.append(head.hidden if head else _source_of(x))
                 self._heads.append((head.steps, 1 + len(head.weights)) if head else None)
-                self.tensors += map(full_tensor, (head.hidden, *head.weights) if head else [x])
+                if head:
+                    self.tensors += map(full_tensor, (head.hidden, *head.weights))
+                elif owner is not None and _are_large_logits(x):
+                    _warn_of_whole_logits(x)
+                    self.only_on_owner.add(len(self.tensors))
+                    self.tensors.append(whole_on_rank(x, owner))
+                else:
+                    self.tensors.append(full_tensor(x))
         self._are_inner = find_inner(sources)
         self.inner = InnerOutputs()  # among those that `unpack` has returned
 
@@ -113,14 +121,17 @@ def _source_of(x: Tensor) -> Tensor:
     return x.origin.source if type(x) is Sharded and x.origin else x
 
 
-def _warn_if_logits(x: Tensor) -> None:
-    if is_split(x) and x.shape[-1] >= _VOCABULARY and x.nbytes >= LARGE_BYTES:
-        warn(
-            f"the call at {source_line()} returns logits ({x.nbytes / 2**20:.0f} MiB) that do not "
-            "come straight from one linear layer, so its owner gets them whole; a loss inside the "
-            "model's call would be split too",
-            key="whole logits",
-        )
+def _are_large_logits(x: Tensor) -> TypeGuard[Sharded]:
+    return is_split(x) and x.shape[-1] >= _VOCABULARY and x.nbytes >= LARGE_BYTES
+
+
+def _warn_of_whole_logits(x: Tensor) -> None:
+    warn(
+        f"the call at {source_line()} returns logits ({x.nbytes / 2**20:.0f} MiB) that do not come "
+        "straight from one linear layer, so its owner gets them whole and saves none of their "
+        "memory; a loss inside the model's call would be split too",
+        key="whole logits",
+    )
 
 
 def _common_paths(group: Group, edits: Edits) -> list[str]:
