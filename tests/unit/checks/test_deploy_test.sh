@@ -137,7 +137,7 @@ expect_run() {
         wheel_install() { :; }
         part_docs() { check "a check" ./probe check; }
         part_service() { check_each each ./probe first second; }
-        for name in part_{style,lint,oldest,cpu,tsan,valgrind,fuzz,package} python_lint; do
+        for name in part_{style,lint,oldest,older,cpu,tsan,valgrind,fuzz,package} python_lint; do
             eval "$name() { check $name ./probe ${name#part_}; }"
         done
         cpu_prepare() { :; }
@@ -168,7 +168,7 @@ expect_run '' failed 0 'asan-one build-asan check'
 
 # All parts run once, and those that run in the background can be repeated too.
 expect_run 'lint python_lint package' all 1 "asan-one asan-one_more build-asan build-fuzz build-release build-tsan check \
-cpu first fuzz lint oldest package python_lint release-one release-one_more second style test_a test_b tsan valgrind"
+cpu first fuzz lint older oldest package python_lint release-one release-one_more second style test_a test_b tsan valgrind"
 expect_run '' failed 0 'lint package python_lint'
 
 expect_run test_a quick 1 'build-release check release-one release-one_more style test_a test_b'

@@ -78,12 +78,15 @@ class _Steps:
         self, step: Method, /, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any
     ) -> Any:
         prediction_loss_only = args[0] if args else kwargs.get("prediction_loss_only", False)
+        generates = self._predictions.generates(prediction_loss_only)
+        if self._session.is_off() or (
+            generates and not self._predictions.splits(inputs, self._of_any)
+        ):
+            return step(model, inputs, *args, **kwargs)
         with contextlib.ExitStack() as stack:
-            if self._predictions.generates(prediction_loss_only):
-                if self._session.is_off() or not self._predictions.splits(inputs, self._of_any):
-                    return step(model, inputs, *args, **kwargs)
-                stack.enter_context(wrapping_generate(self._trainer, _generate_in_turns))
             stack.enter_context(self.step(self._trainer.model))
+            if generates:  # after the step has begun, which may wrap `generate` for good
+                stack.enter_context(wrapping_generate(self._trainer, _generate_in_turns))
             return step(model, inputs, *args, **kwargs)
 
     def _of_any(self, is_true: bool) -> bool:

@@ -93,7 +93,7 @@ class Wrappers:
         with self._preparing():
             prepared = original(accelerator, *args, **kwargs)
         self._session.note_accelerator(accelerator)
-        for each in prepared if isinstance(prepared, tuple) else [prepared]:
+        for each in prepared if isinstance(prepared, tuple | list) else [prepared]:
             self._watch(each)
         return prepared
 

@@ -398,6 +398,20 @@ def last_accumulation_hook(parameter: Tensor) -> Any:
     return next(reversed(hooks.values()))
 
 
+@contextlib.contextmanager
+def without_accumulation_hooks(parameters: Iterable[Tensor]) -> Iterator[None]:
+    """PyTorch calls those of `register_post_accumulate_grad_hook` even if it has no gradient."""
+    tables = [table for p in parameters if (table := p._post_accumulate_grad_hooks)]
+    saved = [table.copy() for table in tables]
+    for table in tables:
+        table.clear()
+    try:
+        yield
+    finally:
+        for table, hooks in zip(tables, saved, strict=True):
+            table.update(hooks)
+
+
 def accumulation_hooks(parameter: Tensor) -> list[Any]:
     """The Python hooks that follow a write to `.grad`, on `parameter` or on its autograd node."""
     node = torch.autograd.graph.get_gradient_edge(parameter).node

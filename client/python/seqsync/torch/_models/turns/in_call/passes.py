@@ -211,9 +211,13 @@ class Passes:
         has_hooks = self._has_tensor_hooks or any(map(_has_backward_hooks, self._request.modules))
         runs_backward |= any(flag for (flag,) in self._group.numbers(has_hooks))
         if runs_backward and graph.outputs.handles and not self._model.communicates:
-            with self._in_backward(), self._request.state.installed(graph.state):
-                with gradients.at_leaves(lambda leaf, grad: None):
-                    graph.outputs.loss(graph.outputs.zeros()).backward()
+            with (
+                self._in_backward(),
+                self._request.state.installed(graph.state),
+                gradients.at_leaves(lambda leaf, grad: None),
+                compat.without_accumulation_hooks(self._model.weights()),
+            ):
+                graph.outputs.loss(graph.outputs.zeros()).backward()
         if is_checked:
             self._check()
 

@@ -106,13 +106,13 @@ class WeightsAtCall:
         if name is None:
             return
         line = source_line()
-        self._uses[name, line] = None if is_assigned else data
         has_written = True if is_assigned else _has_written.get(line)
-        if has_written is False:
-            return
-        if name not in self._digests:
-            self._digests[name] = _digest(p)
-        holding.release("a write to a weight" if has_written else None)
+        if has_written is not False:
+            if name not in self._digests:
+                self._digests[name] = _digest(p)
+            holding.release("a write to a weight" if has_written else None)
+        # Last, since the passes of a release would take the line for one that only reads.
+        self._uses[name, line] = None if is_assigned else data
 
     def check(self, call_line: str) -> None:
         lines = {}
