@@ -113,7 +113,8 @@ class Script:
             dist.barrier()
         if between == "draw":
             loss = loss * torch.rand((), device=x.device)
-        if between == "teacher":
+        # Under an older DDP, the plain run fails if a call overwrites statistics that a graph has.
+        if between == "teacher" and ("statistics" not in self.states or has("torch", "2.12")):
             with torch.no_grad():
                 teacher = error(model(x, []), x)
             loss = loss * teacher
