@@ -34,6 +34,7 @@ class Reducer:
     communicates = False  # in every backward pass, between all ranks
     must_be_called = False  # a call that goes around the wrapper is not a usual training call
     is_due = False  # a call outside `no_sync` has not been averaged yet
+    is_averaging = False
     has_joined_ranks = False  # under DDP's `Join`, some have run out of batches
 
     def why_unknown(self) -> str | None:
@@ -145,14 +146,15 @@ class DdpReducer(Reducer):
 
     def can_end_in(self, loss: Tensor) -> bool:
         """DDP needs exactly one gradient for each weight. A reentrant checkpoint hides its own."""
+        return self.is_due and self.may_overlap and self.are_all_in(leaves_of(nodes_of([loss])))
+
+    def are_all_in(self, leaves: dict[Node, Tensor]) -> bool:
         weights = set(map(id, self.weights()))
-        if not (self.is_due and self.may_overlap and weights):
-            return False
-        return weights.issubset(map(id, leaves_of(nodes_of([loss])).values()))
+        return bool(weights) and weights.issubset(map(id, leaves.values()))
 
     def backward(self, loss: Tensor, is_last: bool) -> None:
         if is_last:
-            self._average(self._ddp(), loss)
+            self._average(loss)
         else:
             loss.backward()
 
@@ -167,19 +169,26 @@ class DdpReducer(Reducer):
             weights = [p for p in weights if p.grad is not None]
         with torch.enable_grad():
             outputs = Outputs(weights)
-            self._average(ddp, outputs.loss([p.new_zeros(()).expand(p.shape) for p in weights]))
+            self._average(outputs.loss([p.new_zeros(()).expand(p.shape) for p in weights]))
         # DDP would wait for the other weights, which a second backward pass may reach.
         self.is_due = not (ddp.find_unused_parameters or all(have_changed))
 
-    def _average(self, ddp: Any, loss: Tensor) -> None:
+    def _average(self, loss: Tensor) -> None:
+        with self.armed(loss) as root, patched(self, "is_averaging", True):
+            root.backward()
+
+    @contextlib.contextmanager
+    def armed(self, loss: Tensor) -> Iterator[Tensor]:
+        """Yields `loss` as a tensor whose backward pass averages the gradients."""
+        ddp: Any = self._ddp()
         self.is_due = False
         with (
             patched(ddp, "require_backward_grad_sync", True),
             patched(ddp, "require_forward_param_sync", False),  # the script's calls decide that
         ):
-            with patched(self, "_is_arming", True):
+            with patched(self, "_is_arming", True), torch.enable_grad():
                 loss = compat.arm_ddp(ddp, loss)
-            loss.backward()
+            yield loss
 
     def weights(self) -> list[Tensor]:
         ddp = self._ddp()

@@ -52,6 +52,8 @@ def _run(
     if holding.calls.is_busy or process.turn or compat.in_backward():
         return run(inputs, *args, **kwargs)
     models = watched.models()
+    if any(x.reducer.is_averaging for x in models):  # in a backward pass of its own
+        return run(inputs, *args, **kwargs)
     due = [x for x in models if x.reducer.is_due]
     if not (due or relay.alive or any(x.others_are_in_backward for x in models)):
         return run(inputs, *args, **kwargs)
@@ -68,7 +70,11 @@ def _run(
             return _with_found(run, inputs, anchors, wish.found, *args, **kwargs)
         models = [x for x in models if x in due or any(x is call.model for call in calls)]
         _prepare(calls, models, due, leaves)
-        result = run((*inputs, *anchors), *args, **kwargs)
+        if not (calls or inputs) and (reducer := _overlapping_reducer(due, roots, leaves)):
+            with reducer.armed(roots[0]) as root:
+                result = engine((root,), grads, retains_graph, creates_graph, (), *args, **kwargs)
+        else:
+            result = run((*inputs, *anchors), *args, **kwargs)
     finally:
         for call in calls:
             call.wish = None
@@ -127,6 +133,19 @@ def _prepare(
         # Each group decides for itself when it averages, and all must do so in one order.
         if isinstance(model.reducer, DdpReducer) and model.has_several_groups:
             model.reducer.may_overlap &= len(due) == 1 and not model.reducer.finds_unused
+
+
+def _overlapping_reducer(
+    due: list[WatchedModel], roots: Sequence[Any], leaves: dict[Node, Tensor]
+) -> DdpReducer | None:
+    """Returns the DDP that may average during a pass through whole calls, as in the plain run."""
+    if len(due) != 1 or len(roots) != 1 or not isinstance(roots[0], Tensor):
+        return None
+    (model,) = due
+    reducer = model.reducer
+    if not isinstance(reducer, DdpReducer) or (reducer.finds_unused and model.has_several_groups):
+        return None
+    return reducer if reducer.are_all_in(leaves) else None
 
 
 def _finish(calls: list[CallInTurns], models: list[WatchedModel], due: list[WatchedModel]) -> None:
