@@ -110,6 +110,11 @@ static const char *plan_calls_check(const Seqsync__Worker__PlanCalls *calls)
     if (!is_array_by_rank(calls->costs, sizeof(struct seqsync_call_cost))) {
         return "plan calls: not one cost for each rank";
     }
+    const size_t count = calls->costs.len / sizeof(struct seqsync_call_cost);
+    if (calls->group_size > 0 &&
+        (count % calls->group_size != 0 || calls->fits_whole.len != count)) {
+        return "plan calls: the turns do not fit the ranks";
+    }
     return calls->rank_rate > 0 && calls->link_rate > 0 && calls->local_rate > 0
                ? NULL
                : "plan calls: a rate is 0";

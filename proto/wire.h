@@ -18,10 +18,11 @@
 #define WIRE_FEATURE_ELASTIC UINT64_C(2)        /* Hello.min_ranks, Welcome.rank and REGROUP */
 #define WIRE_FEATURE_WORKLOAD UINT64_C(4)       /* a batch may have a workload */
 #define WIRE_FEATURE_CALLS UINT64_C(8)          /* PlanCalls and CallsPlanned */
+#define WIRE_FEATURE_TURNS UINT64_C(16)         /* PlanCalls may ask for turns */
 /* All that this release supports. */
 #define WIRE_WORKER_FEATURES                                                                       \
     (WIRE_FEATURE_UNKNOWN_FIELDS | WIRE_FEATURE_ELASTIC | WIRE_FEATURE_WORKLOAD |                  \
-     WIRE_FEATURE_CALLS)
+     WIRE_FEATURE_CALLS | WIRE_FEATURE_TURNS)
 
 /* A SEQPACKET datagram, which a socket's usual buffer takes. */
 #define WIRE_WORKER_FRAME_MAX (128 * 1024)

@@ -539,28 +539,28 @@ struct seqsync_session *seqsync_step_session(const struct seqsync_step *step)
     return step != NULL ? step->session : NULL;
 }
 
-int seqsync_calls_plan(struct seqsync_session *session, const struct seqsync_call_cost *costs,
-                       const struct seqsync_call_rates *rates, struct seqsync_call_group *ret)
+/* @turns is NULL for seqsync_calls_plan(). @caller is for messages. */
+static int calls_request(struct seqsync_session *session, const char *caller,
+                         const struct seqsync_call_cost *costs,
+                         const struct seqsync_call_rates *rates, const struct seqsync_turns *turns,
+                         struct seqsync_call_group *ret)
 {
     Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
     Seqsync__Worker__PlanCalls request = SEQSYNC__WORKER__PLAN_CALLS__INIT;
     Seqsync__Worker__DaemonMessage *answer;
-    int r = seqsync__check(session);
 
-    if (r != 0) {
-        return r;
-    }
     if (costs == NULL || rates == NULL || ret == NULL) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: an argument is NULL", __func__);
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: an argument is NULL", caller);
     }
     if (rates->rank_rate == 0 || rates->link_rate == 0 || rates->local_rate == 0) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: a rate is 0", __func__);
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: a rate is 0", caller);
     }
-    if ((session->features & WIRE_FEATURE_CALLS) == 0) {
+    if ((session->features & (turns != NULL ? WIRE_FEATURE_TURNS : WIRE_FEATURE_CALLS)) == 0) {
         return seqsync__fail(session, SEQSYNC_ERR_VERSION,
-                             "libseqsync %s asks for a plan of separate calls, which the daemon at "
-                             "%s does not support; upgrade seqsyncd",
-                             seqsync_version(), session->socket_path);
+                             "libseqsync %s asks for a plan of %s, which the daemon at %s does not "
+                             "support; upgrade seqsyncd",
+                             seqsync_version(), turns != NULL ? "turns" : "separate calls",
+                             session->socket_path);
     }
     const size_t count = (size_t)session->world_size;
     request.costs.data = (uint8_t *)(uintptr_t)costs; /* only read */
@@ -568,9 +568,16 @@ int seqsync_calls_plan(struct seqsync_session *session, const struct seqsync_cal
     request.rank_rate = rates->rank_rate;
     request.link_rate = rates->link_rate;
     request.local_rate = rates->local_rate;
+    if (turns != NULL) {
+        request.group_size = turns->group_size;
+        request.fits_whole.data = (uint8_t *)(uintptr_t)turns->fits_whole; /* only read */
+        request.fits_whole.len = count;
+        request.weight_bytes = turns->weight_bytes;
+    }
     message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_PLAN_CALLS;
     message.plan_calls = &request;
-    r = seqsync__call(session, &message, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_CALLS_PLANNED, true,
+    const int r =
+        seqsync__call(session, &message, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_CALLS_PLANNED, true,
                       &answer, NULL);
     if (r != 0) {
         return r;
@@ -580,4 +587,31 @@ int seqsync_calls_plan(struct seqsync_session *session, const struct seqsync_cal
     }
     memcpy(ret, answer->calls_planned->groups.data, count * sizeof(*ret));
     return 0;
+}
+
+int seqsync_calls_plan(struct seqsync_session *session, const struct seqsync_call_cost *costs,
+                       const struct seqsync_call_rates *rates, struct seqsync_call_group *ret)
+{
+    const int r = seqsync__check(session);
+
+    return r != 0 ? r : calls_request(session, __func__, costs, rates, NULL, ret);
+}
+
+int seqsync_turns_plan(struct seqsync_session *session, const struct seqsync_call_cost *costs,
+                       const struct seqsync_call_rates *rates, const struct seqsync_turns *turns,
+                       struct seqsync_call_group *ret)
+{
+    const int r = seqsync__check(session);
+
+    if (r != 0) {
+        return r;
+    }
+    if (turns == NULL || turns->fits_whole == NULL) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: an argument is NULL", __func__);
+    }
+    if (turns->group_size == 0 || (uint32_t)session->world_size % turns->group_size != 0) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                             "%s: the size of a group must divide the world size", __func__);
+    }
+    return calls_request(session, __func__, costs, rates, turns, ret);
 }

@@ -1,6 +1,6 @@
 /* Answers PlanCalls. The plan takes too little time to leave the loop, and belongs to no step. */
 #include "daemon/driver/driver_private.h"
-#include "daemon/plan/calls.h"
+#include "daemon/plan/turns.h"
 
 #include <seqsync/status.h>
 #include <string.h>
@@ -27,7 +27,13 @@ void driver_plan_calls(struct driver *driver, struct driver_worker *worker,
         .rank_nodes = job->rank_nodes,
         .rank_count = job->world_size,
         .rates = {message->rank_rate, message->link_rate, message->local_rate}};
-    if (calls_plan(&input, job->calls) < 0) {
+    const struct turns_input turns = {.calls = input,
+                                      .group_size = message->group_size,
+                                      .fits_whole = message->fits_whole.data,
+                                      .weight_bytes = message->weight_bytes};
+    const int status =
+        message->group_size > 0 ? turns_plan(&turns, job->calls) : calls_plan(&input, job->calls);
+    if (status < 0) {
         driver_worker_refuse(driver, worker, SEQSYNC_ERR_NO_MEMORY, "out of memory",
                              "free memory on this node");
         return;

@@ -39,12 +39,12 @@ static struct block block_at(const struct calls_input *input, uint32_t level, ui
     return (struct block){first, middle < count ? middle : count, end < count ? end : count};
 }
 
-static uint32_t block_nodes(const struct calls_input *input, struct block block)
+uint32_t calls_nodes(const struct calls_input *input, uint32_t first, uint32_t end)
 {
     bool seen[SEQSYNC_NODES_MAX] = {false};
     uint32_t count = 0;
 
-    for (uint32_t rank = block.first; rank < block.end; rank++) {
+    for (uint32_t rank = first; rank < end; rank++) {
         count += !seen[input->rank_nodes[rank]];
         seen[input->rank_nodes[rank]] = true;
     }
@@ -61,24 +61,39 @@ static double traffic_seconds(const struct seqsync_call_cost *cost, uint32_t pee
     return (exchanged + (double)cost->copied_bytes) / (double)rate;
 }
 
+double calls_traffic_seconds(const struct calls_input *input, const struct seqsync_call_cost *cost,
+                             uint32_t ranks, uint32_t nodes)
+{
+    const double local = traffic_seconds(cost, ranks, input->rates.local_rate);
+    const double remote = traffic_seconds(cost, nodes, input->rates.link_rate);
+
+    return longer(local, remote);
+}
+
+double calls_whole_seconds(const struct calls_input *input, uint32_t owner)
+{
+    const struct seqsync_call_cost *cost = &input->costs[owner];
+
+    return ((double)cost->flops + (double)cost->repeated_flops) / (double)input->rates.rank_rate;
+}
+
 /* No traffic is assumed to overlap with computation, so that in doubt a call stays whole. */
-static double split_seconds(const struct calls_input *input, uint32_t owner, uint32_t ranks,
-                            uint32_t nodes)
+double calls_split_seconds(const struct calls_input *input, uint32_t owner, uint32_t ranks,
+                           uint32_t nodes)
 {
     const struct seqsync_call_cost *cost = &input->costs[owner];
     const double share = CALLS_SPLIT_FACTOR * (double)cost->flops / ranks;
     const double compute = (share + (double)cost->repeated_flops) / (double)input->rates.rank_rate;
-    const double local = traffic_seconds(cost, ranks, input->rates.local_rate);
-    const double remote = traffic_seconds(cost, nodes, input->rates.link_rate);
+    const double traffic = calls_traffic_seconds(input, cost, ranks, nodes);
 
-    return compute + longer(local, remote) + 1e-9 * (double)cost->overhead_ns;
+    return compute + traffic + 1e-9 * (double)cost->overhead_ns;
 }
 
 /* Merges the entries of the block's halves, from the shortest call to the longest. */
 static void block_solve(const struct calls_input *input, struct block block,
                         const struct entry *below, struct entry *entries)
 {
-    const uint32_t nodes = block_nodes(input, block);
+    const uint32_t nodes = calls_nodes(input, block.first, block.end);
     uint32_t left = block.middle;
     uint32_t right = block.end;
     double halves = 0;
@@ -89,7 +104,8 @@ static void block_solve(const struct calls_input *input, struct block block,
             right == block.middle ||
             (left > block.first && below[left - 1].whole < below[right - 1].whole);
         const struct entry *call = from_left ? &below[--left] : &below[--right];
-        const double seconds = split_seconds(input, call->owner, block.end - block.first, nodes);
+        const double seconds =
+            calls_split_seconds(input, call->owner, block.end - block.first, nodes);
 
         halves = longer(halves, call->best);
         best = shorter(halves, seconds + best);
@@ -152,9 +168,7 @@ int calls_plan(const struct calls_input *input, struct seqsync_call_group *ret)
         return -ENOMEM;
     }
     for (uint32_t rank = 0; rank < count; rank++) {
-        const struct seqsync_call_cost *cost = &input->costs[rank];
-        const double flops = (double)cost->flops + (double)cost->repeated_flops;
-        const double whole = flops / (double)input->rates.rank_rate;
+        const double whole = calls_whole_seconds(input, rank);
 
         entries[rank] = (struct entry){.owner = rank, .whole = whole, .best = whole};
         ret[rank] = (struct seqsync_call_group){

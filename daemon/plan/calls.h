@@ -24,6 +24,17 @@ struct calls_input {
     struct seqsync_call_rates rates;       /* each at least 1 */
 };
 
+/* The cost model, which turns.h shares. */
+
+/* The number of nodes that have the ranks from @first to below @end. */
+uint32_t calls_nodes(const struct calls_input *input, uint32_t first, uint32_t end);
+/* Of the bytes of @cost, among so many @ranks on so many @nodes. */
+double calls_traffic_seconds(const struct calls_input *input, const struct seqsync_call_cost *cost,
+                             uint32_t ranks, uint32_t nodes);
+double calls_whole_seconds(const struct calls_input *input, uint32_t owner);
+double calls_split_seconds(const struct calls_input *input, uint32_t owner, uint32_t ranks,
+                           uint32_t nodes);
+
 /*
  * Fills @ret, [rank_count]. Of all plans in which each block takes the longest calls that are left
  * in it, this has the shortest step, up to CALLS_SLACK. A call that does not hold the step up stays

@@ -50,6 +50,16 @@ int seqsync_calls_plan(struct seqsync_session *session, const struct seqsync_cal
                        const struct seqsync_call_rates *rates, struct seqsync_call_group *ret);
 
 /*
+ * Like seqsync_calls_plan(), for ranks that have memory for only one call at a time. Each group of
+ * consecutive ranks computes some of its calls together, one after another: these get a turn. It
+ * then runs the others at once, each on its owner. A call gets a turn if it does not fit whole, or
+ * if the others would wait for it longer than a turn costs. All groups get as many turns.
+ */
+int seqsync_turns_plan(struct seqsync_session *session, const struct seqsync_call_cost *costs,
+                       const struct seqsync_call_rates *rates, const struct seqsync_turns *turns,
+                       struct seqsync_call_group *ret);
+
+/*
  * Joins the samples that each rank's own data loader gave it into the one batch that
  * seqsync_step_begin() needs. *ret has the sequences, masks and rectangles of all ranks in rank
  * order; free it with seqsync_batch_free(). A rank without samples gives a sequence_count of 0.

@@ -245,6 +245,13 @@ struct seqsync_call_rates {
     uint64_t local_rate; /* bytes per second that a rank receives from others on its node */
 };
 
+/* What limits the plan of seqsync_turns_plan(). Borrowed during the call. */
+struct seqsync_turns {
+    uint64_t weight_bytes; /* that all ranks exchange in each pass, if the weights are sharded */
+    const uint8_t *fits_whole; /* [world size]: 0 if that rank's call must get a turn */
+    uint32_t group_size;       /* divides the world size */
+};
+
 /* The consecutive ranks that compute a call. Its owner is one of them. */
 struct seqsync_call_group {
     uint32_t first_rank;

@@ -4,6 +4,7 @@ foreach(program test_plan test_plan_bound test_plan_cases test_plan_cost test_pl
     seqsync_test(${program} LABEL unit SOURCES ${program}.c LINK test_plan_fixture m)
 endforeach()
 seqsync_test(test_plan_calls LABEL unit SOURCES test_plan_calls.c LINK seqsync_plan m)
+seqsync_test(test_plan_turns LABEL unit SOURCES test_plan_turns.c LINK seqsync_plan m)
 seqsync_test(test_median LABEL unit SOURCES test_median.c LINK seqsync_plan)
 target_link_options(test_plan_cost PRIVATE -Wl,--wrap=geometry_pairs)
 target_link_options(test_plan_loan PRIVATE -Wl,--wrap=validate_mask_keys)

@@ -157,6 +157,12 @@ static void calls_have_a_cost_for_each_rank(void **state)
     fixture_expect_refused(*state, PLANE_WORKER, &message.base, "a rate is 0");
     calls.local_rate = 1;
     fixture_expect_ok(*state, PLANE_WORKER, &message.base);
+    calls.group_size = 2;
+    fixture_expect_refused(*state, PLANE_WORKER, &message.base, "the turns do not fit");
+    calls.fits_whole = (ProtobufCBinaryData){SEQSYNC_RANKS_MAX, (uint8_t *)costs};
+    fixture_expect_ok(*state, PLANE_WORKER, &message.base);
+    calls.group_size = SEQSYNC_RANKS_MAX - 1;
+    fixture_expect_refused(*state, PLANE_WORKER, &message.base, "the turns do not fit");
     for (size_t i = 0; i < sizeof(wrong) / sizeof(wrong[0]); i++) {
         calls.costs.len = wrong[i];
         fixture_expect_refused(*state, PLANE_WORKER, &message.base, "one cost for each rank");
