@@ -128,6 +128,14 @@ class CallRates(ctypes.Structure):
     _fields_ = _fields(c_uint64, "rank_rate link_rate local_rate")
 
 
+class Turns(ctypes.Structure):
+    _fields_ = (
+        _fields(c_uint64, "weight_bytes")
+        + _fields(ctypes.c_char_p, "fits_whole")
+        + _fields(c_uint32, "group_size")
+    )
+
+
 class CallGroup(ctypes.Structure):
     _fields_ = _fields(c_uint32, "first_rank rank_count") + _fields(
         c_double, "seconds whole_seconds"
@@ -229,6 +237,7 @@ _SIGNATURES = {
     "session_add_layers": "i:ppip",
     "replica_sync": "i:pppi",
     "calls_plan": "i:pppp",
+    "turns_plan": "i:ppppp",
     "step_begin": "i:ppp",
     "step_commit": "i:ppp",
     "step_plan_digest": "l:p",

@@ -13,12 +13,13 @@ from seqsync.errors import Error, warn
 
 KEEP_ATTENTION = "SEQSYNC_KEEP_ATTENTION"
 TILE_TOKENS = "SEQSYNC_TILE_TOKENS"
+SPLIT_ABOVE = "SEQSYNC_SPLIT_ABOVE"
 SPLIT_PREDICTIONS = "SEQSYNC_SPLIT_PREDICTIONS"  # `parallelize(trainer)` reads it too
 
 
 def values() -> dict[str, str]:
     """Returns the variables that all ranks must share, with "" for one that is not set."""
-    names = KEEP_ATTENTION, TILE_TOKENS, SPLIT_PREDICTIONS
+    names = KEEP_ATTENTION, TILE_TOKENS, SPLIT_ABOVE, SPLIT_PREDICTIONS
     return {name: os.environ.get(name, "").strip() for name in names}
 
 
@@ -38,6 +39,23 @@ def memory_options() -> dict[str, Any]:
         "keep_attention": keep_attention == "1",
         "tile_tokens": int(tile_tokens) if tile_tokens else None,
     }
+
+
+def threshold() -> int | None:
+    """Returns the most tokens that fit whole under SEQSYNC_SPLIT, if the user has said that."""
+    text = values()[SPLIT_ABOVE]
+    if text and not text.isdecimal():
+        raise Error(
+            f"{SPLIT_ABOVE} is {text!r}; set it to the most tokens that fit on one rank, such as "
+            "8192, or unset it",
+            "CONFIG",
+        )
+    return int(text) if text else None
+
+
+def warn_of_unused_threshold() -> None:
+    if text := values()[SPLIT_ABOVE]:
+        warn(f"{SPLIT_ABOVE}={text} had no effect, since SEQSYNC_SPLIT is not set")
 
 
 @functools.lru_cache(maxsize=8)

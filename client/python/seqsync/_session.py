@@ -26,6 +26,8 @@ _EXIT_COMMIT_SECONDS = 2
 _ALL_RAISE_MS = 5000  # for the other ranks of an elastic job to raise too
 # The message of an exception that has ended a job. See Session._leave().
 _REMOTE = r"rank \d+: (\w+)"
+# With one, torchrun names a run that the user has not. Nobody wants to type it into seqctl.
+_UUID = re.compile(rb"\b([0-9a-f]{8})(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b")
 
 after_exit: list[Callable[[], None]] = []  # run at exit, once all sessions have left
 _open: list[Session] = []
@@ -248,7 +250,10 @@ class Session:
         """Returns the node's shared daemon, or else starts a private one. Collective."""
         path = defaults.socket_path
         run_name = defaults.job
+        is_named = self._elastic or os.environ.get("SEQSYNC_JOB")
         if os.environ.get("SEQSYNC_SOCKET") or _launch.is_listening(path):
+            if not is_named:
+                run_name = _UUID.sub(rb"\1", run_name)
             if not self._elastic:  # A replacement of an elastic job starts alone.
                 run_name = _launch.run_name(run_name, launch_rank, launch_size, store, timeout)
             return _Daemon(path, run_name, timeout, is_shared=True)
@@ -262,6 +267,7 @@ class Session:
         if timeout is None and "SEQSYNC_TIMEOUT_MS" in os.environ:
             timeout = defaults.timeout_ms / 1000
         path = _launch.private_daemon(launch_rank, launch_size, store, timeout)
+        run_name = run_name if is_named else _UUID.sub(b"run", run_name)  # it has no other run
         return _Daemon(path, run_name, timeout, is_shared=False)
 
     def _connect(self, options: _c.SessionOptions, is_shared: bool) -> None:

@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
-from turns.in_call import loops, states, test_drawn
+from turns.in_call import loops, short, states, test_drawn
 from turns.in_call.support import Job, compare, error
 from turns.support import flat_state, set_variable
 from versions import needs
@@ -35,6 +35,7 @@ GROUPS = {
     "common": [("DDP", x) for x in (*loops.FOR_ALL_WRAPPERS, *loops.WITHOUT_ZERO)],
     "loops": [("DDP", x) for x in loops.FOR_DDP],
     "states": [("DDP", x) for x in (*states.FOR_ALL_WRAPPERS, *states.FOR_DDP)],
+    "short": [(x, y) for x in ("DDP", "FSDP2") for y in short.LOOPS],
     "FSDP2": [
         ("FSDP2", x) for x in (*loops.FOR_ZERO_3, loops.no_sync, loops.gan, states.attributes)
     ],
@@ -70,7 +71,7 @@ def test_compiled_and_tiled_models(gpus, tmp_path):
 
 
 def with_zero(folder):
-    functions = loops.accumulation, loops.skipping_a_nan, loops.language_model
+    functions = loops.accumulation, loops.skipping_a_nan, loops.language_model, short.mixed
     compare_on_gpus(folder, 2, [(x, y) for x in ("ZeRO-2", "ZeRO-3") for y in functions])
 
 
@@ -124,6 +125,38 @@ def test_the_peak_of_the_fullest_rank(gpus, tmp_path, workers, target):
     shares, *_ = gpus(shares_of_memory, tmp_path, workers=workers, env=WITHOUT_VALUES)
     print("relay, replay, loss from the logits:", *(f"{share:.2f}" for share in shares))
     assert max(shares) <= target
+
+
+def peak_of_mixed_lengths(make, loss_of):
+    """The second batch of rank 1 is a share of the first, and so runs whole."""
+    job = Job("DDP", "cuda")
+    model = job.wrap(make)
+    torch.cuda.reset_peak_memory_stats()
+    before = torch.cuda.memory_allocated()
+    for lengths in ((32768, 32768), (32768, 32768), (32768, 16384), (16384, 16000)):
+        loss_of(model, job.batch(lengths[job.rank])).backward()
+    return torch.cuda.max_memory_allocated() - before, seqsync.torch.explain(model).batches.whole
+
+
+def with_own_loss(model, x):
+    ids = torch.randint(32768, x.shape[:2], device="cuda")
+    return model(ids, labels=ids, use_cache=False).loss
+
+
+def peaks_over_turns(folder):
+    join(folder)
+    set_variable(2)
+    cases = [(denoiser, lambda model, x: error(model(x), x)), (language_model, with_own_loss)]
+    with short.threshold(0):
+        in_turns = [peak_of_mixed_lengths(*case)[0] for case in cases]
+    found = [peak_of_mixed_lengths(*case) for case in cases]
+    return [(peak / most, whole) for (peak, whole), most in zip(found, in_turns, strict=True)]
+
+
+def test_whole_batches_do_not_raise_the_peak(gpus, tmp_path):
+    for by_case in gpus(peaks_over_turns, tmp_path, env=WITHOUT_VALUES):
+        print(by_case)
+        assert all(ratio <= 1.02 and whole >= 2 for ratio, whole in by_case)
 
 
 def peak_of_evaluation(folder):

@@ -15,8 +15,9 @@ import transformers
 from torch import nn
 from torch.utils.data import DataLoader
 
+from turns.in_call.short import threshold
 from turns.in_call.support import WIDTH, Net, compare, error
-from turns.in_call.test_drawn import seeds_from
+from turns.in_call.test_drawn import THRESHOLDS, draw_length, seeds_from
 from turns.support import launch as launch
 
 pytestmark = pytest.mark.slow
@@ -69,22 +70,25 @@ class Step:
     accumulation: int
     has_own_step: bool  # it runs the backward pass itself
     has_checkpoints: bool
+    threshold: str
 
     @classmethod
     def draw(cls, seed):
         draw = random.Random(seed)
         habits = draw.sample(HABITS, draw.randint(1, 4))
-        return cls(seed, habits, draw.randint(1, 2), draw.random() < 0.5, draw.random() < 0.5)
+        step = draw.randint(1, 2), draw.random() < 0.5, draw.random() < 0.5
+        return cls(seed, habits, *step, draw.choice(THRESHOLDS))
 
     def __call__(self, job):
         torch.manual_seed(0)
         net = Net(reentrant=False if self.has_checkpoints else None)
         teacher = Net().eval()
         lengths = random.Random(self.seed)
-        clips = [torch.randn(lengths.randint(20, 60), WIDTH) for _ in range(10)]
+        clips = [torch.randn(draw_length(lengths), WIDTH) for _ in range(10)]
         job.watch(net)
         train = self.with_trainer if job.wrapper == "Trainer" else self.with_lightning
-        train(job, net, teacher, clips, Habits(self.habits, job.log))
+        with threshold(self.threshold):
+            train(job, net, teacher, clips, Habits(self.habits, job.log))
 
     def with_trainer(self, job, net, teacher, clips, habits):
         class Trainer(transformers.Trainer):

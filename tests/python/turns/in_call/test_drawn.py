@@ -1,4 +1,4 @@
-"""Draws loops, wrappers, groups and hidden state, and compares each with its plain run."""
+"""Draws loops, wrappers, groups, sizes and hidden state, and compares each with its plain run."""
 
 import contextlib
 import dataclasses
@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import nn
 from versions import has
 
+from turns.in_call.short import threshold
 from turns.in_call.support import WIDTH, Net, compare, error
 from turns.support import launch as launch
 from turns.support import with_deepspeed as with_deepspeed
@@ -20,6 +21,11 @@ pytestmark = pytest.mark.slow
 STATES = "attribute", "variable", "generator", "statistics", "hook", "kept loss", "argument"
 BETWEEN = "nothing", "nothing", "gather", "barrier", "draw", "teacher", "second call"
 VARIABLES = {}
+THRESHOLDS = "", "", "0", "40"
+
+
+def draw_length(draw):
+    return draw.randint(17, 40) if draw.random() < 0.6 else draw.randint(41, 170)
 
 
 class Drawn(Net):
@@ -56,10 +62,11 @@ class Script:
     skips_sync: bool
     clears: str  # when
     between: list[str]  # the call and the backward pass, for each batch
+    threshold: str  # SEQSYNC_SPLIT_ABOVE
 
     @property
     def whole(self):
-        return "teacher" in self.between
+        return "teacher" in self.between or self.threshold != "0"
 
     @classmethod
     def draw(cls, seed, wrappers):
@@ -72,11 +79,14 @@ class Script:
         may_reenter = "second call" not in between and "hook" not in states
         reentrant = draw.choice([None, False, *[True] * may_reenter])
         clears = draw.choice(["after the step", "before the call", "after the call"])
-        return cls(
-            seed, wrapper, reentrant, states, accumulation, draw.random() < 0.5, clears, between
-        )
+        loop = accumulation, draw.random() < 0.5, clears, between
+        return cls(seed, wrapper, reentrant, states, *loop, draw.choice(THRESHOLDS))
 
     def __call__(self, job):
+        with threshold(self.threshold):
+            self.train(job)
+
+    def train(self, job):
         model = job.wrap(lambda: Drawn(self), self.accumulation)
         optimizer = job.optimizers[model]
         lengths = random.Random(f"{self.seed} {job.rank}")
@@ -86,7 +96,7 @@ class Script:
             with job.no_sync(model, self.skips_sync and not is_last):
                 if is_first and self.clears == "before the call":
                     model.zero_grad()
-                loss = self.loss(job, model, job.batch(lengths.randint(17, 70)), between)
+                loss = self.loss(job, model, job.batch(draw_length(lengths)), between)
                 if is_first and self.clears == "after the call":
                     model.zero_grad()
                 job.backward(loss, model)

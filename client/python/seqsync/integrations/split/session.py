@@ -45,6 +45,9 @@ class SplitRun:
         dist = _distributed()
         return group_size(VARIABLE, self._value, dist.get_world_size() if dist else 1)
 
+    def threshold(self) -> int | None:
+        return _option_variables.threshold()
+
     def note_accelerator(self, accelerator: Any) -> None:
         self._accelerator = weakref.ref(accelerator)
 
@@ -57,7 +60,9 @@ class SplitRun:
 
     def note_split(self, names: str, size: int) -> None:
         self._is_explained = True
-        self.report(f"splits {names} over groups of {size} ranks")
+        threshold = self.threshold()
+        limit = f", and runs batches of up to {threshold} tokens whole" if threshold else ""
+        self.report(f"splits {names} over groups of {size} ranks{limit}")
 
     def note_whole(self, reason: str) -> None:
         self._why_whole = self._why_whole or reason

@@ -165,6 +165,11 @@ class Call:
         if loss is not None:
             self.runtime.jobs.loss.add(loss)
 
+    @property
+    def attended_tokens(self) -> int:
+        """Those of its largest attention, without skipped padding."""
+        return max((sum(lengths) for lengths, _ in self._planned), default=0)
+
     def attention_kernels(self) -> Counter[tuple[str, bool]]:
         """Returns the sum of `StepState.kernels` over this call's steps."""
         return sum((step.state.kernels for step in self._steps), Counter())

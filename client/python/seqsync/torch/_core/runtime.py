@@ -119,6 +119,10 @@ class Runtime:
     def _weights(self, parameters: dict[str, nn.Parameter]) -> dict[str, Tensor]:
         return weights.of_module(self.settings.module, parameters)
 
+    def has_new_weights(self) -> bool:
+        """Returns whether the next step will copy some from rank 0, with all groups."""
+        return bool(self.weights.new(self._weights(self.parameters.by_name())))
+
     def equalize(self, overwrites: bool = True) -> None:
         """Gives all ranks the parameters and buffers of rank 0. Collective.
 

@@ -33,15 +33,15 @@ class World:
     def _open(self, buckets: Sequence[Bucket]) -> Transport:
         """Opens a job with `buckets`, and returns its transport. Collective."""
         name = f"{self._name}.{next(self._sessions)}"
-        self._job = Job.open(name, buckets, self._owner, self._size)
+        self.job = Job.open(name, buckets, self._owner, self._size)
         self._buckets = list(buckets)
-        self._closer = weakref.finalize(self, self._job.session.close)
+        self._closer = weakref.finalize(self, self.job.session.close)
         self._closer.atexit = False
-        return self._make_transport(self._job)
+        return self._make_transport(self.job)
 
     def revive(self) -> None:
         """Opens a new job if this one has been closed. Collective."""
-        if self._job.session.closed:
+        if self.job.session.closed:
             self.close()
             self.group.transport = self._open(self._buckets)
 
@@ -54,16 +54,16 @@ class World:
             self.close()
             self.group.transport = self._open(buckets)
         # A step needs a batch. This one has a token for each rank.
-        self._job.begin(Batch([self._size], [Mask.full()], [0], "contiguous"), self.group)
+        self.job.begin(Batch([self._size], [Mask.full()], [0], "contiguous"), self.group)
 
     def commit(self) -> None:
         """Ends the step, if one is open. Collective."""
-        if self._job.batch is not None and not self._job.session.closed:
-            self._job.commit(math.nan)
+        if self.job.batch is not None and not self.job.session.closed:
+            self.job.commit(math.nan)
 
     def abort(self, cause: BaseException) -> None:
-        self._job.session.abort(cause)
+        self.job.session.abort(cause)
 
     def close(self) -> None:
         self._closer.detach()
-        self._job.session.close()
+        self.job.session.close()

@@ -485,11 +485,15 @@ class Adapter(AdapterState):
                     stack.enter_context(patched(root, "forward", wrapped(root, wrapper)))
             yield
 
+    @property
+    def awaits_verification(self) -> bool:
+        """Whether SEQSYNC_VERIFY would check a call that trains now."""
+        is_asked = os.environ.get("SEQSYNC_VERIFY") == "1"
+        return is_asked and not self.is_verified and torch.is_grad_enabled()
+
     def verify_first_call(self, module: nn.Module, args: Args, kwargs: Kwargs) -> None:
         """With SEQSYNC_VERIFY, checks this call if it is the first that trains. Collective."""
-        if self.is_verified or os.environ.get("SEQSYNC_VERIFY") != "1":
-            return
-        if not torch.is_grad_enabled():
+        if not self.awaits_verification:
             return
         if block.covering(module) and compat.in_checkpoint():  # which would not repeat it
             return

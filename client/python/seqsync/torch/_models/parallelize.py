@@ -240,6 +240,8 @@ def explain(model: nn.Module) -> Report:
           `stretches` and `calls`, and the operators `between` the stretches.
         - `tiled` lists each `function` that ran in tiles, with its numbers of tiled `stretches`,
           of `tiles` and of `calls`.
+        - `batches` has the numbers of the group's batches that `SEQSYNC_SPLIT` has `split` and has
+          run `whole` so far. The other figures then describe the latest step with a turn.
         - `other_layers` names the layers that were not part of the step's calls.
         - `activation_share` estimates the activations that this rank saves for the backward pass,
           as a share of those of one process. If it is None, `why_no_activation_share` says why.

@@ -25,6 +25,7 @@ from seqsync.torch._models.module_tree import LAYERS
 from seqsync.torch._models.report import (
     NOTABLE_BYTES,
     AttentionKernel,
+    Batches,
     Compiled,
     Gather,
     Report,
@@ -59,6 +60,7 @@ class StepRecord:
 
     def __init__(self, on_end: weakref.WeakMethod[Callable[[], None]] | None = None) -> None:
         self.has_warned = False
+        self._batches = Batches()
         self._on_end = on_end  # weak, since the graph of a call refers to its record
         self._ranks = 1
         self._step = 1  # counts training steps
@@ -88,7 +90,7 @@ class StepRecord:
 
     @property
     def is_empty(self) -> bool:
-        return not (self._split or self._unsplit)
+        return not (self._split or self._unsplit or self._batches.whole)
 
     @property
     def _is_measured_step(self) -> bool:
@@ -209,6 +211,9 @@ class StepRecord:
         elif self._activations:
             self._activations.add(totals)
 
+    def add_batches(self, split: int, whole: int) -> None:
+        self._batches = Batches(self._batches.split + split, self._batches.whole + whole)
+
     def add_split(self, module: nn.Module, call: SplitCall) -> None:
         if compat.in_backward():  # a checkpoint repeats a call that has been counted
             return
@@ -262,6 +267,7 @@ class StepRecord:
             report.tile_tokens = latest.runtime.tile_tokens
             kernels = latest.attention_kernels().most_common()
             report.attention = [AttentionKernel(*key, calls) for key, calls in kernels]
+        report.batches = self._batches
         report.split_calls = self._split.total()
         unsplit = self._unsplit + self._between
         report.unsplit = [Unsplit(*key, calls) for key, calls in unsplit.most_common()]

@@ -53,6 +53,13 @@ class AttentionKernel(NamedTuple):
     calls: int
 
 
+class Batches(NamedTuple):
+    """Those of this rank's group under SEQSYNC_SPLIT, over the whole run."""
+
+    split: int = 0
+    whole: int = 0
+
+
 class _Figures(NamedTuple):
     split_share: float
     bytes_moved: int
@@ -78,6 +85,7 @@ class Report(_Figures):
     imbalance: Imbalance | None = None
     measured_step: int = 0
     gathered_afterwards: int = 0
+    batches: Batches = Batches()
 
     def _share_lines(self) -> list[str]:
         verb = "ran on uneven shards" if self.imbalance else "were split"
@@ -131,7 +139,9 @@ class Report(_Figures):
 
     def __str__(self) -> str:
         unsplit_calls = sum(entry.calls for entry in self.unsplit)
-        lines = [f"calls in this step: {self.split_calls} split, {unsplit_calls} unsplit"]
+        lines = self._batch_lines()
+        step = "the latest step with a turn" if lines else "this step"
+        lines.append(f"calls in {step}: {self.split_calls} split, {unsplit_calls} unsplit")
         lines += [f"  {x.calls} x {x.module} ran unsplit: {x.reason}" for x in self.unsplit]
         if not self.split_calls:
             return "\n".join(lines)
@@ -154,6 +164,16 @@ class Report(_Figures):
         lines += self._compiled_lines()
         lines += self._tiled_lines()
         return "\n".join(lines)
+
+    def _batch_lines(self) -> list[str]:
+        split, whole = self.batches
+        if not whole:
+            return []
+        total = split + whole
+        return [
+            f"of the {total} batches of this group so far, {split / total:.0%} were split, and "
+            f"{whole / total:.0%} were short and ran whole"
+        ]
 
     def _compiled_lines(self) -> list[str]:
         lines = []

@@ -118,6 +118,8 @@ class SplitCall(Call):
         self.result_is_added = False  # of the running operator; only a graph can tell
         self.samples = 0  # in the batch, if that is known
         self.most_tokens = 0  # with which a split has begun so far
+        self.most_ids = 0  # likewise, in an embedding
+        self.deferred_head: tuple[int, int] | None = None  # the shape of its weight
         self.script_stack = script_stack()
         self.gathered_afterwards = 0  # bytes
         self._memo: dict[Hashable, Any] = {}
@@ -125,6 +127,11 @@ class SplitCall(Call):
         if self.runtime.tables.owner != owner or self.runtime.tables.is_full:
             self.runtime.tables = Tables(owner)
         self._tables = self.runtime.tables
+
+    @property
+    def first_tokens(self) -> int:
+        """The most tokens with which a split has begun."""
+        return max(self.most_tokens, self.most_ids)
 
     @property
     def is_skipping(self) -> bool:

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from seqsync import _c
 from seqsync._session import Session
-from seqsync.errors import UnsupportedError
+from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._plan import workload
 from seqsync.torch._plan.mask import Mask, describe
@@ -264,11 +264,38 @@ class Job:
     @ranged("plan")
     def plan_calls(self, costs: Sequence[Sequence[int]], rates: Sequence[float]) -> list[CallGroup]:
         """The group of each rank's call, from the fields of `_c.CallCost` and `_c.CallRates`."""
+        return self._plan("calls_plan", costs, ctypes.byref(_c.CallRates(*map(int, rates))))
+
+    @ranged("plan")
+    def plan_turns(
+        self,
+        costs: Sequence[Sequence[int]],
+        rates: Sequence[float],
+        group_size: int,
+        fits_whole: Sequence[bool],
+        weight_bytes: int,
+    ) -> list[CallGroup]:
+        """Likewise, with the fields of `_c.Turns`."""
+        turns = _c.Turns(weight_bytes, bytes(fits_whole), group_size)
+        speeds = _c.CallRates(*map(int, rates))
+        return self._plan("turns_plan", costs, ctypes.byref(speeds), ctypes.byref(turns))
+
+    def plans_turns(self) -> bool:
+        """Returns False if the daemon is too old for that."""
+        size = self.session.world_size
+        try:
+            self.plan_turns([()] * size, (1, 1, 1), size, [False] * size, 0)
+        except Error as error:
+            if error.code != "VERSION":
+                raise
+            return False
+        return True
+
+    def _plan(self, name: str, costs: Sequence[Sequence[int]], *rules: object) -> list[CallGroup]:
         size = self.session.world_size
         described = (_c.CallCost * size)(*(_c.CallCost(*cost) for cost in costs))
-        speeds = _c.CallRates(*map(int, rates))
         groups = (_c.CallGroup * size)()
-        self.session.call("calls_plan", self.session, described, ctypes.byref(speeds), groups)
+        self.session.call(name, self.session, described, *rules, groups)
         return [
             CallGroup(range(x.first_rank, x.first_rank + x.rank_count), x.seconds, x.whole_seconds)
             for x in groups

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from seqsync.torch._core.owners import full_shape
 from seqsync.torch._models.separate.counts import Counts, can_count, counting
 from seqsync.torch._sharded.call import SplitCall
 
@@ -86,26 +87,17 @@ class CostModel:
 
     def __init__(self) -> None:
         self._calls: dict[Hashable, _Counted] = {}  # by bin, the oldest first
-        self._assumed: dict[str, _Transformer] = {}  # by key, where whole calls cannot be counted
+        self._assumed: dict[
+            str, AssumedTransformer
+        ] = {}  # by key, where whole calls cannot be counted
 
     def predict(self, inputs: Inputs, module: nn.Module) -> Cost:
         """Returns the cost of a call, with its backward pass if gradients are enabled."""
         counts = self._counts(inputs)
         if counts is None and not can_count(module):
-            self._assumed[inputs.key] = _Transformer.like(module)
+            self._assumed[inputs.key] = AssumedTransformer.like(module)
             counts = self._counts(inputs)
-        if counts is None:
-            return Cost()
-        factor = _TRAINING_FACTOR if torch.is_grad_enabled() else 1
-        passes = 2 if torch.is_grad_enabled() else 1
-        copied = inputs.nbytes + passes * (counts.output_bytes + counts.moved_bytes)
-        return Cost(
-            flops=_int64(factor * (counts.dense_flops + counts.attention_flops)),
-            repeated_flops=_int64(factor * counts.repeated_flops),
-            exchanged_bytes=_int64(factor * counts.kv_bytes),
-            copied_bytes=_int64(copied),
-            overhead_ns=_CALL_NS + _OPERATOR_NS * counts.operators,
-        )
+        return Cost() if counts is None else cost_of(counts, inputs.nbytes)
 
     @contextlib.contextmanager
     def counting(self, inputs: Inputs, module: nn.Module) -> Iterator[Counts]:
@@ -153,6 +145,20 @@ class CostModel:
         return assumed.counts(inputs) if assumed else None
 
 
+def cost_of(counts: Counts, input_bytes: int) -> Cost:
+    """Returns the cost of a call, with its backward pass if gradients are enabled."""
+    factor = _TRAINING_FACTOR if torch.is_grad_enabled() else 1
+    passes = 2 if torch.is_grad_enabled() else 1
+    copied = input_bytes + passes * (counts.output_bytes + counts.moved_bytes)
+    return Cost(
+        flops=_int64(factor * (counts.dense_flops + counts.attention_flops)),
+        repeated_flops=_int64(factor * counts.repeated_flops),
+        exchanged_bytes=_int64(factor * counts.kv_bytes),
+        copied_bytes=_int64(copied),
+        overhead_ns=_CALL_NS + _OPERATOR_NS * counts.operators,
+    )
+
+
 def _int64(x: float) -> int:
     return min(round(x), _INT64_MAX)
 
@@ -190,25 +196,28 @@ def _input_with_tokens(inputs: Inputs, earlier: list[_Counted]) -> Hashable:
     return min(inputs.sizes, key=misfit)
 
 
-class _Transformer(NamedTuple):
-    """Stands in for a model whose whole calls cannot be counted, until a call has been split."""
+class AssumedTransformer(NamedTuple):
+    """Stands in for a model whose calls have not been counted."""
 
     weights: int
     width: int
 
     @classmethod
-    def like(cls, module: nn.Module) -> _Transformer:
-        shapes = [p.shape for p in module.parameters() if not nn.parameter.is_lazy(p)]
+    def like(cls, module: nn.Module) -> AssumedTransformer:
+        shapes = [full_shape(p) for p in module.parameters() if not nn.parameter.is_lazy(p)]
         widths = [min(shape[:2]) for shape in shapes if len(shape) > 1 and shape.numel()]
         return cls(sum(shape.numel() for shape in shapes), statistics.median_high(widths or [1]))
 
     def counts(self, inputs: Inputs) -> Counts:
         size = next(iter(inputs.sizes.values()))  # models take their tokens first
         tokens = size.elements / (_TOKEN_ELEMENTS if size.is_float else 1)
+        return self.counts_of(tokens, size.samples)
+
+    def counts_of(self, tokens: float, samples: int) -> Counts:
         layers = self.weights / (12 * self.width**2)
         return Counts(
             dense_flops=2 * self.weights * tokens,
-            attention_flops=4 * layers * self.width * tokens**2 / size.samples,
+            attention_flops=4 * layers * self.width * tokens**2 / samples,
             kv_bytes=2 * layers * self.width * tokens * torch.float32.itemsize,
             operators=math.ceil(7 * layers),  # six projections, and attention
         )

@@ -38,6 +38,7 @@ class Turn:
 
     around_call: Callable[[nn.Module], contextlib.AbstractContextManager[None]]
     module: nn.Module | None = None  # whose call it is, or None in a loop over `turns`
+    is_split: bool = True  # or else it is the pass of the short calls, which run whole
 
 
 @dataclasses.dataclass
@@ -86,13 +87,13 @@ class TurnAdapter(Adapter):
             return True
         if process.is_verifying:
             return False
-        return process.turn is None
+        return not _is_in_turn()
 
     def comparable(self, inputs: Inputs) -> Inputs:
         return own_device.hidden_in(inputs, streams.device_of(self.context.runtime.device))
 
     def run(self, module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
-        if self.is_watched and not (process.turn or process.is_verifying):
+        if self.is_watched and not (_is_in_turn() or process.is_verifying):
             return (yield args, kwargs)  # a call inside this one may still take turns
         return (yield from super().run(module, args, kwargs))
 
@@ -144,7 +145,7 @@ class TurnAdapter(Adapter):
 
 
 def _is_in_turn() -> bool:
-    return process.turn is not None
+    return process.turn is not None and process.turn.is_split
 
 
 class PlainRunContext(Context):

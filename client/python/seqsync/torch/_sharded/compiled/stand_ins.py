@@ -80,6 +80,7 @@ class _CallStandIn:
     in_forward = True
     is_part = False
     most_tokens = 0
+    most_ids = 0
     result_is_added = False
     ranks_may_differ = False
     parameters = _Everything()  # each real run guards its operands; see foreign.py

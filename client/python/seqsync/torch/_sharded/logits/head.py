@@ -135,7 +135,12 @@ def _head_of(logits: Sharded) -> Head:
 
 def deferred_dtype(op: Op, x: Tensor, weights: Sequence[Tensor]) -> torch.dtype | None:
     """Returns the type in which a linear layer on `x` computes, or None if it is not deferred."""
-    if not _is_worth_deferring(op, x, weights[0]) or not _can_defer(x, weights):
+    return dtype_of_linear(x, weights) if _is_worth_deferring(op, x, weights[0]) else None
+
+
+def dtype_of_linear(x: Tensor, weights: Sequence[Tensor]) -> torch.dtype | None:
+    """Likewise for a layer of any size."""
+    if not _can_defer(x, weights):
         return None
     autocast = Autocast.current(x.device)
     types = {operand.dtype for operand in (x, *weights)}

@@ -74,6 +74,7 @@ def _linear_on_rows(op: Op, split: Split, x: Tensor | None = None) -> Tensor:
     # The large logits of an output head are deferred (see head.py). They keep a copy of the input,
     # which the model may overwrite in the meantime.
     hidden = from_local(op.call, rows.to(logits_dtype, copy=True), *split)
+    op.call.deferred_head = weight.shape[0], weight.shape[1]
     return head.defer(hidden, weights)
 
 
@@ -86,6 +87,7 @@ def embedding(op: Op) -> object:
         return NotImplemented
 
     ids = op.args[0]
+    op.call.most_ids = max(op.call.most_ids, ids.numel())
     if running.scope and not is_split(ids):
         # Beginning with the split that the layers will have saves a move.
         split = running.scope.expected(op.call, ids.shape)

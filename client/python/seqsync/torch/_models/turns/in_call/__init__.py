@@ -4,8 +4,10 @@ Read these first, in this order:
 
     entry.py            which calls take turns; watching.py wraps a model for it
     beginning.py        how the ranks agree on them
+    short/              which batches are short enough to need none
     relay.py            their order: the relay and the replay
     passes.py           the forward and the backward pass of one turn
+    whole_passes.py     those of the short batches beside them
 
 What a turn gets from its owner, and what it gives back:
 

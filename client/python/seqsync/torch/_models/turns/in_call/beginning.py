@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -12,12 +13,17 @@ from torch import nn
 
 from seqsync._patches import patched
 from seqsync.errors import UnsupportedError
-from seqsync.torch._core import streams
+from seqsync.torch._core import experts, streams
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs, as_arguments, by_name
 from seqsync.torch._models.module_tree import has_stack
-from seqsync.torch._models.turns.in_call import holding, request
+from seqsync.torch._models.separate.cost import Cost
+from seqsync.torch._models.turns.in_call import holding, relay, request
 from seqsync.torch._models.turns.in_call.relay import CallInTurns
+from seqsync.torch._models.turns.in_call.short.limits import Fit, Limits
+from seqsync.torch._models.turns.in_call.short.planner import TurnPlan, cost_of_turn
+from seqsync.torch._models.turns.in_call.short.tokens import Sizes, sizes_of
 from seqsync.torch._models.turns.in_call.watched import Meeting, WatchedModel
 from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs, Method
@@ -31,6 +37,25 @@ class TrainerStep(NamedTuple):
 
     main: WatchedModel | None  # the ranks meet there to find out whether they do
     reads_only_loss: bool
+    generates: bool = False  # its calls grow beyond their inputs, so each gets a turn
+
+
+class _Offer(NamedTuple):
+    """What a rank tells the others of its call."""
+
+    size: int  # of its arguments in bytes: 0 if it is not worth a turn, -1 if they cannot be sent
+    kind: int
+    expects_wait: int
+    needs_own_gradients: int
+    has_mixed_gradients: int
+    fits_whole: int
+    defers_logits: int
+    cost: Cost
+
+    @classmethod
+    def of(cls, row: Sequence[int]) -> _Offer:
+        size, kind, waits, needs_own, is_mixed, fits_whole, defers, *cost = row
+        return cls(size, kind, waits, needs_own, is_mixed, fits_whole, defers, Cost(*cost))
 
 
 class ObstacleError(Exception):
@@ -48,8 +73,11 @@ def begin(
     args: Args,
     kwargs: Kwargs,
     step: TrainerStep | None,
-) -> CallInTurns | None:
-    """Agrees on the turns. Returns None if the call is to run whole. Collective."""
+) -> CallInTurns | TurnPlan | None:
+    """Agrees on the turns. Collective.
+
+    Returns their plan if all calls are short, and None if they run whole for another reason.
+    """
     if obstacle := _obstacle(model, module):
         raise ObstacleError(obstacle)
     if model.reducer.has_joined_ranks:
@@ -126,7 +154,7 @@ def _agree(
     method: request.Method,
     inputs: Inputs,
     step: TrainerStep | None,
-) -> CallInTurns | None:
+) -> CallInTurns | TurnPlan | None:
     runtime = model.runtime
     device = streams.device_of(runtime.device)
     has_gradients = torch.is_grad_enabled()
@@ -141,30 +169,103 @@ def _agree(
         size = 0
     kept = [type(x).__name__ for x in request.kept_on_rank(arguments)]
     autocast = torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type)
-    kind = _kind_of(module, kept, autocast)
-    expects_wait = has_gradients and model.expects_wait()
-    gradients = model.needs_own_gradients(), model.local_gradients.are_mixed
-    rows = _meet(model, reason, size, kind, expects_wait, *gradients)
-    sizes, kinds, waits, need_own, are_mixed = zip(*rows, strict=True)
-    if min(sizes) < 0:
-        raise ObstacleError("an argument of another rank cannot be copied between ranks")
-    if has_gradients and len(set(are_mixed)) > 1:
-        raise UnsupportedError(
-            f"before the call at {model.line}, only some ranks have cleared gradients that had no "
-            "average yet, and so were mixed with those of other ranks' batches; clear them on all"
-        )
-    if not any(sizes):
-        return None
-    if len(set(kinds)) > 1:
-        raise ObstacleError("the ranks call different modules, or differ in autocast")
+    limits = None if step and step.generates else model.limits(module, has_gradients)
+    fit = _fit(model, module, limits, sizes_of(inputs, len(arguments.data)))
+    cost = (
+        cost_of_turn(limits.transformer, fit.tokens, _samples(inputs), size) if limits else Cost()
+    )
 
-    # The longest comes first: it runs while there are no gradients yet, and is never replayed.
-    in_group = [row[0] for row in model.own_group(rows)]
-    owners = sorted(range(len(in_group)), key=lambda rank: -in_group[rank])
+    rows = _meet(
+        model,
+        reason,
+        size,
+        _kind_of(module, kept, autocast),
+        has_gradients and model.expects_wait(),
+        model.needs_own_gradients(),
+        model.local_gradients.are_mixed,
+        fit.fits_whole,
+        fit.defers_logits,
+        *cost,
+    )
+    offers = list(map(_Offer.of, rows))
+    if not _are_worth_turns(model, offers):
+        return None
+    plan = _plan(model, module, offers)
+    if not plan.owners:
+        runtime.jobs.commit()  # the step of a call without a backward pass would time out
+        return plan
+
     changing = model.changing.get(module)
     is_averaged = model.reducer.must_be_called
     saved = request.Request(runtime, module, method, inputs, arguments, changing, is_averaged)
     saved.needs_padding = not (step and step.reads_only_loss)
+    saved.limits = limits
     for p in saved.trainable():
         model.add_weight(p)
-    return CallInTurns(model, saved, owners, model.next_number(), not any(waits), any(need_own))
+    is_relayed = not any(x.expects_wait for x in offers)
+    sums_on_owner = any(x.needs_own_gradients for x in offers)
+    return CallInTurns(model, saved, plan, model.next_number(), is_relayed, sums_on_owner)
+
+
+def _are_worth_turns(model: WatchedModel, offers: Sequence[_Offer]) -> bool:
+    """Raises if the calls cannot take turns."""
+    if min(x.size for x in offers) < 0:
+        raise ObstacleError("an argument of another rank cannot be copied between ranks")
+    if torch.is_grad_enabled() and len({x.has_mixed_gradients for x in offers}) > 1:
+        raise UnsupportedError(
+            f"before the call at {model.line}, only some ranks have cleared gradients that had no "
+            "average yet, and so were mixed with those of other ranks' batches; clear them on all"
+        )
+    if not any(x.size for x in offers):
+        return False
+    if len({x.kind for x in offers}) > 1:
+        raise ObstacleError("the ranks call different modules, or differ in autocast")
+    return True
+
+
+# Which calls get a turn
+
+
+def _fit(model: WatchedModel, module: nn.Module, limits: Limits | None, sizes: Sizes) -> Fit:
+    assert model.adapter
+    if limits is None or model.adapter.awaits_verification:
+        return Fit(math.inf, False)
+    # ZeRO puts hooks on the logits that need their whole gradient.
+    fit = limits.fit(module, sizes, model.run.threshold(), may_defer=not model.adapter.is_in_zero)
+    if not fit.fits_whole:
+        return fit
+    # FSDP2 and ZeRO cannot begin the passes of an earlier call in the midst of a plain one.
+    if model.communicates and torch.is_grad_enabled():
+        if any(call.model is model for call in relay.alive):
+            return Fit(fit.tokens, False)
+    if model.has_several_groups and model.runtime.has_new_weights():
+        return Fit(fit.tokens, False)
+    return fit
+
+
+def _samples(inputs: Inputs) -> int:
+    """Returns the fewest that the shapes allow, with which attention has the most work."""
+    return min((len(x) for x in tensors_of(inputs).values() if x.ndim > 1), default=1) or 1
+
+
+def _plan(model: WatchedModel, module: nn.Module, offers: Sequence[_Offer]) -> TurnPlan:
+    costs = [x.cost for x in offers]
+    fits_whole = [bool(x.fits_whole) for x in offers]
+    # A module's first turns may show an obstacle. Experts would count the tokens of a rank that
+    # only goes along. So either all these calls get a turn, or none.
+    if module not in model.changing or experts.layers_of(module):
+        fits_whole = [all(fits_whole)] * len(offers)
+        costs = [Cost()] * len(offers) if all(fits_whole) else costs
+    have_turn = model.own_group(model.planner().plan(costs, fits_whole))
+    in_group = model.own_group(offers)
+    # The longest comes first: it runs while there are no gradients yet, and is never replayed.
+    lengths = [(x.cost.flops, x.size) for x in in_group]
+    order = sorted(range(len(lengths)), key=lengths.__getitem__, reverse=True)
+    owners = [rank for rank in order if have_turn[rank]]
+    whole = [rank for rank in order if not have_turn[rank]]
+    rank = model.runtime.group.rank
+    # A rank that has had its turn may have to go along, with the shortest call.
+    if whole and in_group[rank if rank in whole else whole[-1]].defers_logits:
+        heads = model.limits(module, torch.is_grad_enabled()).heads_in(module)
+        return TurnPlan(owners, whole, heads)
+    return TurnPlan(owners, whole, ())

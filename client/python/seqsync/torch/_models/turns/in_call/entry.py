@@ -39,6 +39,8 @@ from seqsync.torch._models.turns.in_call.beginning import (
 )
 from seqsync.torch._models.turns.in_call.reach import Reach
 from seqsync.torch._models.turns.in_call.relay import NeedsAllBatches
+from seqsync.torch._models.turns.in_call.short import head
+from seqsync.torch._models.turns.in_call.short.planner import TurnPlan
 from seqsync.torch._models.turns.in_call.watched import MARK, WatchedModel
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded import operand_log
@@ -90,7 +92,8 @@ def generate_in_turns(
 
     if _is_decided(module):
         return whole(*args, **kwargs)
-    with torch.no_grad():
+    step = thread.step and thread.step._replace(generates=True)
+    with torch.no_grad(), patched(thread, "step", step):
         return wrap.run(enter, module, whole, *args, **kwargs)
 
 
@@ -181,6 +184,10 @@ def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wra
         call = begin(model, module, method, args, kwargs, thread.step)
         if call is None:
             return (yield from _run_whole(args, kwargs))
+        if isinstance(call, TurnPlan):
+            _count(model, module, call)
+            with head.deferring(call.heads):
+                return (yield from _run_whole(args, kwargs))
         call.is_of_wrapper = called is not module
         result = call.run()
     except NeedsAllBatches as found:
@@ -188,10 +195,16 @@ def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wra
     except ObstacleError as found:
         obstacle = str(found)
     else:
-        model.calls_in_turns += 1
-        model.run.note_split(type(module).__name__, model.runtime.group.size)
+        _count(model, module, call.plan)
         return result
     return (yield from _run_as_script(model, module, obstacle, args, kwargs))
+
+
+def _count(model: WatchedModel, module: nn.Module, plan: TurnPlan) -> None:
+    assert model.adapter
+    model.planned_calls += 1
+    model.adapter.record.add_batches(len(plan.owners), len(plan.whole))
+    model.run.note_split(type(module).__name__, model.runtime.group.size)
 
 
 def _run_whole(args: Args, kwargs: Kwargs) -> Wrapping:
@@ -203,14 +216,14 @@ def _run_as_script(
     model: WatchedModel, module: nn.Module, obstacle: str, args: Args, kwargs: Kwargs
 ) -> Wrapping:
     """Runs a call that cannot take turns, and lets those of its backbones try."""
-    count = model.calls_in_turns
+    count = model.planned_calls
     is_outermost = thread.obstacle is None
     # A turn inside a module that gathers its weights would have to gather them again.
     is_closed = compat.is_fsdp(module)
     with patched(thread, "obstacle", obstacle), patched(thread, "is_whole", is_closed):
         with patched(thread, "wrapped", model):
             result = yield args, kwargs
-    if is_outermost and model.calls_in_turns == count:
+    if is_outermost and model.planned_calls == count:
         model.warn_of_whole(f"{type(module).__name__} runs unsplit, since {obstacle}")
     return result
 

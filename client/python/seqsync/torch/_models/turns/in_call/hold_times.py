@@ -39,7 +39,8 @@ class HoldTimes:
         self._marks = [start, self._mark()]
 
     def begin(self) -> None:
-        self._marks = [*self._marks[:2], self._mark()]
+        if self._marks:  # a short call is not timed
+            self._marks = [*self._marks[:2], self._mark()]
 
     def end(self) -> None:
         if len(self._marks) == 3:

@@ -100,7 +100,16 @@ def rules_out_turns(name: str, need: str) -> bool:
     return True
 
 
+def too_late(obstacle: str) -> UnsupportedError:
+    return UnsupportedError(
+        f"{obstacle}, but the model has begun to call it in the midst of a group's turns; call it "
+        "for every batch, or outside the model"
+    )
+
+
 def _note_obstacle(text: str) -> None:
+    if process.turn and not process.turn.is_split:  # the idle ranks would not come
+        raise too_late(text)
     calls.obstacle = calls.obstacle or text
 
 

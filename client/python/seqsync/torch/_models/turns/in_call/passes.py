@@ -9,6 +9,7 @@ In between, this is an ordinary split call, whose graph is apart from that of an
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -28,6 +29,7 @@ from seqsync.torch._models.turns.in_call.gradients import Grads, Outputs
 from seqsync.torch._models.turns.in_call.operands import Operands
 from seqsync.torch._models.turns.in_call.request import Derivative, Request, containers_in
 from seqsync.torch._models.turns.in_call.results import Results
+from seqsync.torch._models.turns.in_call.short.tokens import sizes_of
 from seqsync.torch._models.turns.in_call.state import Edits, View
 from seqsync.torch._models.turns.in_call.threads import default_dtype
 from seqsync.torch._models.turns.in_call.watched import WatchedModel
@@ -36,7 +38,7 @@ from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operand_log import OperandLog
 
 
-class _Graph(NamedTuple):
+class Graph(NamedTuple):
     """What the backward pass needs of the forward pass."""
 
     leaves: list[Tensor]  # the arguments and attributes that need a gradient
@@ -57,6 +59,8 @@ class ForwardResult(NamedTuple):
 class Passes:
     """The turn of `owner`. All methods are collective."""
 
+    is_split = True
+
     def __init__(
         self, model: WatchedModel, request: Request, owner: int, sums_on_owner: bool
     ) -> None:
@@ -67,30 +71,32 @@ class Passes:
         self._group = request.runtime.group
         self.owner = owner
         self.is_own = owner == self._group.rank
-        self._graph: _Graph | None = None
+        self._graph: Graph | None = None
         self._history: History | None = None  # before the first forward pass
         self._first: Operands | None = None  # of that pass
         self._unchecked: Operands | None = None
-        self._has_tensor_hooks = False
 
     @contextlib.contextmanager
     def _running(self) -> Iterator[None]:
         request = self._request
-        request.frozen.borrow(self.owner)
+        self._put_weights_in_place()
         running.call_line = self._model.line
-        turn = Turn(lambda _: contextlib.nullcontext(), request.module)
+        turn = Turn(lambda _: contextlib.nullcontext(), request.module, self.is_split)
         with patched(process, "turn", turn), request.trainable_as_at_call(), compat.outside_ddp():
             with (
                 patched(self._runtime.weights, "unused", request.unused),
-                naming_owner(self._group, self.owner),
+                naming_owner(self._runtime.group, self.owner),
             ):
                 yield
+
+    def _put_weights_in_place(self) -> None:
+        self._request.frozen.borrow(self.owner)
 
     # The forward pass
 
     def forward(
         self, surroundings: Callable[[Callable[[], Any]], Any] | None = None
-    ) -> ForwardResult:
+    ) -> ForwardResult | None:
         """Runs or repeats it. Only the owner needs the result."""
         self._request.state.weights.check(self._model.line)
         run = surroundings or self._request.surroundings.run
@@ -98,25 +104,38 @@ class Passes:
             outcome: ForwardResult = run(self._forward)
         return outcome
 
-    @contextlib.contextmanager
-    def _as_at_first(self) -> Iterator[None]:
+    def _as_at_first(self) -> contextlib.AbstractContextManager[object]:
         """The placement of the tokens, and so the masks of dropout, depend on earlier steps."""
         present = self._runtime.history
+        stack = contextlib.ExitStack()
         if self._history is None:
             self._history = present
-            yield
-            return
+            return stack
         self._model.has_repeated = True
         self._runtime.history = self._history._replace(layers=self._history.layers.copy())
-        try:
-            yield
-        finally:
-            self._runtime.history = present
+        stack.callback(setattr, self._runtime, "history", present)
+        return stack
+
+    def _receive(self) -> list[Packed]:
+        return self._request.receive(self.owner)
+
+    def _call(self, inputs: Inputs, pickled_bytes: int) -> object:
+        """Runs the model, and notes how many tokens such inputs have."""
+        request = self._request
+        adapter = self._model.adapter
+        assert adapter
+        sizes = sizes_of(inputs, pickled_bytes)
+        earlier = weakref.ref(adapter.latest) if adapter.latest else lambda: None
+        with patched(running, "needs_padding", request.needs_padding):
+            value = request.method(inputs)
+        if request.limits and adapter.latest and adapter.latest is not earlier():
+            request.limits.add(sizes, adapter.latest, not request.needs_padding)
+        return value
 
     def _forward(self) -> ForwardResult:
         request = self._request
         device = request.stream_device
-        parts = request.receive(self.owner)
+        parts = self._receive()
         leaves = [x for part in parts for x in part.tensors if x.requires_grad]
         # A split call marks the autograd node of each input, and a model may write to an input.
         arguments, state, *derivatives = map(_with_own_nodes, parts)
@@ -128,8 +147,7 @@ class Passes:
         log = OperandLog()
         with request.state.installed(view) as (end, edits), patched(operand_log.active, "log", log):
             streams.set_states(device, random_states)
-            with patched(running, "needs_padding", request.needs_padding):
-                value = request.method(inputs)
+            value = self._call(inputs, len(arguments.data))
             random_states = streams.get_states(device)
         drops_cache = hasattr(request.module, "config") and not _asks_for_cache(inputs)
         edits |= watch.edits()
@@ -145,11 +163,11 @@ class Passes:
         log.add_outputs(type(request.module).__name__, common, self._model.line)
         if self.is_own and self._first is None:
             self._note_unused_weights(log)
-        self._has_tensor_hooks = log.has_tensor_hooks
+        self._model.has_tensor_hooks |= log.has_tensor_hooks
         self._unchecked = Operands(log, device)
         used = [i for i, x in enumerate(tensors) if x.requires_grad]
         only_on_owner = [i in results.only_on_owner for i in used]
-        self._graph = _Graph(leaves, Outputs([tensors[i] for i in used]), only_on_owner, end)
+        self._graph = Graph(leaves, Outputs([tensors[i] for i in used]), only_on_owner, end)
         del common
         if self.is_own and self._first is None:
             self._unlink_unused(leaves)
@@ -208,7 +226,8 @@ class Passes:
         graph, self._graph = self._graph, None
         if graph is None:
             return
-        has_hooks = self._has_tensor_hooks or any(map(_has_backward_hooks, self._request.modules))
+        has_hooks = any(map(_has_backward_hooks, self._request.modules))
+        has_hooks |= self._model.has_tensor_hooks
         runs_backward |= any(flag for (flag,) in self._group.numbers(has_hooks))
         if runs_backward and graph.outputs.handles and not self._model.communicates:
             with (
@@ -262,7 +281,7 @@ class Passes:
         self._check()
         return self._sum_of_gradients(graph.leaves), random_states
 
-    def _share(self, grads: Grads, graph: _Graph, rest: object) -> tuple[Grads, Any]:
+    def _share(self, grads: Grads, graph: Graph, rest: object) -> tuple[Grads, Any]:
         """Returns the owner's `grads` and `rest`. It keeps those of outputs that only it has."""
         sent = None
         if self.is_own:
@@ -280,7 +299,7 @@ class Passes:
             return contextlib.nullcontext()
         return local_gradients.summed_on_owner(self._group, self.is_own, self._model.weights)
 
-    def _scaled(self, grads: Grads, graph: _Graph) -> Grads:
+    def _scaled(self, grads: Grads, graph: Graph) -> Grads:
         """A shard has several times its gradient, which must not overflow float16."""
         if all(grad is None for grad in grads):
             grads = graph.outputs.zeros()

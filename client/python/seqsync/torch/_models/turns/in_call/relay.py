@@ -18,7 +18,7 @@ import contextlib
 import functools
 import threading
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -33,7 +33,9 @@ from seqsync.torch._models.turns.in_call.gradients import Between, EarlyGradient
 from seqsync.torch._models.turns.in_call.inner_outputs import InnerOutputs
 from seqsync.torch._models.turns.in_call.passes import ForwardResult, Passes
 from seqsync.torch._models.turns.in_call.request import Derivative, Request
+from seqsync.torch._models.turns.in_call.short.planner import TurnPlan
 from seqsync.torch._models.turns.in_call.watched import Meeting, WatchedModel
+from seqsync.torch._models.turns.in_call.whole_passes import WholePasses
 
 alive: weakref.WeakSet[CallInTurns] = weakref.WeakSet()  # those that a graph refers to
 
@@ -59,7 +61,7 @@ class CallInTurns:
     Args:
         model: The called model.
         request: This rank's call.
-        owners: The ranks of the group, in the order of their turns.
+        plan: Has the order of the turns.
         number: Equal on all ranks.
         is_relayed: Whether to try a relay.
         sums_on_owner: Whether each rank is to get the gradients of its own batch.
@@ -69,7 +71,7 @@ class CallInTurns:
         self,
         model: WatchedModel,
         request: Request,
-        owners: Sequence[int],
+        plan: TurnPlan,
         number: int,
         is_relayed: bool,
         sums_on_owner: bool,
@@ -83,7 +85,10 @@ class CallInTurns:
         self._request = request
         self._number = number
         self._is_relayed = is_relayed and request.has_gradients
-        self._turns = [Passes(model, request, owner, sums_on_owner) for owner in owners]
+        self.plan = plan
+        self._turns = [Passes(model, request, owner, sums_on_owner) for owner in plan.owners]
+        if plan.whole:
+            self._turns.append(WholePasses(model, request, plan))
         self._unstarted = self._turns.copy()
         self._due: list[Passes] = []  # for a backward pass, the next one last
         self._outcome: ForwardResult | None = None
@@ -150,7 +155,8 @@ class CallInTurns:
         turn = self._unstarted.pop(0 if self._is_relayed else -1)
         self._due.append(turn)
         holding.calls.obstacle = None
-        with self.model.holds.timing_forward() if turn.is_own else contextlib.nullcontext():
+        is_timed = turn.is_own and turn.is_split
+        with self.model.holds.timing_forward() if is_timed else contextlib.nullcontext():
             outcome = turn.forward()
         if obstacle := holding.calls.obstacle:
             self._give_up(obstacle, is_first)
@@ -159,10 +165,7 @@ class CallInTurns:
 
     def _give_up(self, text: str, is_first: bool) -> None:
         if not is_first or self._request.is_derivative:
-            raise UnsupportedError(
-                f"{text}, but the model has begun to call it in the midst of a group's turns; "
-                "call it for every batch, or outside the model"
-            )
+            raise holding.too_late(text)
         self._on_worker(functools.partial(self._due.pop().drop_graph, is_checked=False))
         raise NeedsAllBatches(text)
 
@@ -299,11 +302,10 @@ class CallInTurns:
         inputs = len(self._request.differentiable)
         derivative = Derivative(grads, list(weights), inputs, wish.creates_graph)
         request = self._request.with_derivative(derivative)
-        owners = [turn.owner for turn in self._turns]
         with self._computing():
             number = self.model.next_number(Meeting.DERIVATIVE, self._number)
             self._on_worker(self._due[-1].drop_graph)
-        call = CallInTurns(self.model, request, owners, number, False, self.sums_on_owner)
+        call = CallInTurns(self.model, request, self.plan, number, False, self.sums_on_owner)
         with call._computing():
             self._on_worker(call._finish_forward_passes)
         found, _ = call._give_to_script()

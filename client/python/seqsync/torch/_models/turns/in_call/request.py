@@ -22,6 +22,7 @@ from seqsync.torch._models.turns.in_call.frozen import FrozenWeights
 from seqsync.torch._models.turns.in_call.gradients import Grads
 from seqsync.torch._models.turns.in_call.reach import Reach, mutables_in
 from seqsync.torch._models.turns.in_call.reducers import FsdpOptions
+from seqsync.torch._models.turns.in_call.short.limits import Limits
 from seqsync.torch._models.turns.in_call.state import SavedState
 from seqsync.torch._models.turns.in_call.threads import Surroundings
 
@@ -97,6 +98,7 @@ class Request:
         self.method = method
         self.has_gradients = torch.is_grad_enabled()
         self.needs_padding = True  # unless the script is known to read only the loss
+        self.limits: Limits | None = None  # which learn the tokens of its turns
         self.device = runtime.device
         self.stream_device = streams.device_of(self.device)
         self.surroundings = Surroundings(self.stream_device)
@@ -151,12 +153,22 @@ class Request:
             broadcast(group, owner, part if is_own else None, self.stream_device)
             for part in self._parts
         ]
-        if is_own and not self._are_copies:  # the script may change its tensors before a replay
-            self._are_copies = True
-            self._parts = [x._replace(tensors=list(map(_copy, x.tensors))) for x in self._parts]
+        if is_own:
+            self._keep_copies()
         kept = iter(self._kept)
         references = [x or next(kept) for x in received[0].references]
         return [received[0]._replace(references=references), *received[1:]]
+
+    def copy_own(self) -> list[Packed]:
+        """Like `receive`, for this rank alone."""
+        self._keep_copies()
+        return _copies(self._parts)
+
+    def _keep_copies(self) -> None:
+        """The script may change its tensors before a replay."""
+        if not self._are_copies:
+            self._are_copies = True
+            self._parts = _copies(self._parts)
 
     def forget_script(self) -> None:
         """Lets go of the script's arguments, once the call has returned."""
@@ -183,6 +195,10 @@ def _parameters_of(modules: Sequence[nn.Module]) -> Iterator[Tensor]:
 
 def _differentiable(parts: Sequence[Packed]) -> list[Tensor]:
     return [x for part in parts for x in part.tensors if x.requires_grad]
+
+
+def _copies(parts: Sequence[Packed]) -> list[Packed]:
+    return [part._replace(tensors=list(map(_copy, part.tensors))) for part in parts]
 
 
 def _copy(x: Tensor) -> Tensor:

@@ -86,11 +86,11 @@ class Results:
         sources = []
         with agreed():
             for x in packed.tensors:
-                head = own_logits.head_of(x)
-                sources.append(head.hidden if head else _source_of(x))
-                self._heads.append((head.steps, 1 + len(head.weights)) if head else None)
-                if head:
-                    self.tensors += map(full_tensor, (head.hidden, *head.weights))
+                steps, operands = _parts_of_logits(x)
+                sources.append(operands[0] if operands else _source_of(x))
+                self._heads.append((steps, len(operands)) if operands else None)
+                if operands:
+                    self.tensors += map(full_tensor, operands)
                 elif owner is not None and _are_large_logits(x):
                     _warn_of_whole_logits(x)
                     self.only_on_owner.add(len(self.tensors))
@@ -114,6 +114,13 @@ class Results:
         self.inner = InnerOutputs([x for x in inner if x.requires_grad])
         value, edits, written = self._packed.unpack(restored)
         return value, self._other_edits | edits, written
+
+
+def _parts_of_logits(x: Tensor) -> tuple[Sequence[Transform], Sequence[Tensor]]:
+    """Returns the steps and the operands of deferred logits, and of any other tensor none."""
+    if head := own_logits.head_of(x):
+        return head.steps, (head.hidden, *head.weights)
+    return logits.parts_of(x) or ((), ())
 
 
 def _source_of(x: Tensor) -> Tensor:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import enum
 import itertools
 import weakref
-from typing import Any, Protocol
+from collections.abc import Sequence
+from typing import Any, Protocol, TypeVar
 
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
@@ -21,10 +22,14 @@ from seqsync.torch._models.turns.in_call import holding
 from seqsync.torch._models.turns.in_call.hold_times import HoldTimes
 from seqsync.torch._models.turns.in_call.local_gradients import LocalGradients
 from seqsync.torch._models.turns.in_call.reducers import Reducer
+from seqsync.torch._models.turns.in_call.short.limits import Limits
+from seqsync.torch._models.turns.in_call.short.planner import Planner
+
+T = TypeVar("T")
 
 MARK = "_seqsync_watched"  # the attribute of a module that has its `WatchedModel`
 
-_MEETING_VALUES = 5  # all meetings have as many, so that ranks at different ones can tell
+_MEETING_VALUES = 12  # all meetings have as many, so that ranks at different ones can tell
 _ABSENCES = "TIMEOUT", "WORKER_LOST", "INVALID"
 
 _models: weakref.WeakValueDictionary[int, WatchedModel] = weakref.WeakValueDictionary()
@@ -36,6 +41,9 @@ class VariableState(Protocol):
 
     def size(self) -> int:
         """Returns the number of ranks in a group."""
+
+    def threshold(self) -> int | None:
+        """Returns the most tokens that fit whole, if the user has said that."""
 
     def start(self) -> dict[str, Any]:
         """Compares the ranks' variables, and returns the options for memory. Collective."""
@@ -78,14 +86,17 @@ class WatchedModel:
         self.reducer = Reducer()
         self.adapter: TurnAdapter | None = None
         self.line = ""  # of the latest call in the script
-        self.calls_in_turns = 0
+        self.planned_calls = 0
         self.has_repeated = False  # a forward pass
+        self.has_tensor_hooks = False  # as a split call has shown
         self.obstacles: dict[nn.Module, str] = {}  # that a call of the module has shown
         self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
         self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`
         self.local_gradients = LocalGradients(self.weights, run.report)
         self.others_are_in_backward = False  # and wait for that of this rank
         self._other_weights = WeakIdKeyDictionary()  # that its turns have trained
+        self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients
+        self._planners: dict[bool, Planner] = {}  # by `_in_step`
         self._calls = 0
         self._has_waited = False  # the script has needed the other ranks, in this step
         self._had_waited = False  # in the previous one
@@ -185,6 +196,20 @@ class WatchedModel:
         is_averaged = self.communicates or self.reducer.will_average()
         return self.local_gradients.must_be_own and not is_averaged
 
+    # Short calls
+
+    def limits(self, module: nn.Module, has_gradients: bool) -> Limits:
+        key = module, has_gradients
+        if key not in self._limits:
+            self._limits[key] = Limits(module)
+        return self._limits[key]
+
+    def planner(self) -> Planner:
+        """Returns that of the ranks at a meeting. Collective."""
+        if self._in_step not in self._planners:
+            self._planners[self._in_step] = Planner(self.runtime, self._in_step)
+        return self._planners[self._in_step]
+
     # Relay or replay
 
     def expects_wait(self) -> bool:
@@ -274,7 +299,7 @@ class WatchedModel:
         self._calls += 1
         return self._calls
 
-    def own_group(self, rows: list[list[int]]) -> list[list[int]]:
+    def own_group(self, rows: Sequence[T]) -> Sequence[T]:
         """Returns those of the `rows` of a meeting that this rank's group has sent."""
         size = self.runtime.group.size
         first = self.runtime.everyone.rank // size * size if self._in_step else 0

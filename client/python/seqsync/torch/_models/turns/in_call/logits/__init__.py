@@ -25,7 +25,7 @@ from seqsync.torch._models.turns.in_call.logits.tensor import (
     gradients_of,
     is_deferred,
 )
-from seqsync.torch._models.turns.in_call.logits.terms import Linear
+from seqsync.torch._models.turns.in_call.logits.terms import Linear, RowWise, heads_of
 from seqsync.torch._sharded.logits import head_chunks
 from seqsync.torch._sharded.logits.head_chunks import Transform
 from seqsync.torch._sharded.tensor import Uncomputed
@@ -54,6 +54,24 @@ def defer(steps: Sequence[Transform], operands: Sequence[Tensor]) -> Tensor:
 def computed(x: Tensor) -> Tensor:
     """Returns deferred logits as a plain tensor that shares their memory, and any other as is."""
     return as_plain(x, "a use as a plain tensor")
+
+
+def parts_of(x: Tensor) -> tuple[list[Transform], list[Tensor]] | None:
+    """Returns the arguments with which `defer` gives `x` again, if there are any."""
+    if not (isinstance(x, OwnLogits) and is_deferred(x)):
+        return None
+    steps: list[Transform] = []
+    term = x.term
+    while not term.needs_whole_gradient() and term.passes_gradient == x.term.passes_gradient:
+        if isinstance(term, Linear):
+            return steps, [
+                each.read() if each.original is None else each.original for each in term.operands
+            ]
+        if not (isinstance(term, RowWise) and term.is_pointwise and len(term.parents) == 1):
+            break
+        steps.insert(0, term.function)
+        (term,) = term.parents
+    return None
 
 
 def padded(
@@ -174,9 +192,18 @@ def _run_method(
         return x.become(computed(rest[0]).detach())
     if name in _CHANGE_HISTORY:
         x.stored(name.rstrip("="))
+    if name == "register_hook" and _is_of_fsdp(*rest, **kwargs):
+        operands = (each.original for head in heads_of([x.term]) for each in head.operands)
+        if (first := next((each for each in operands if each is not None), None)) is not None:
+            return first.register_hook(*rest, **kwargs)
     if name == "retain_grad" or (name == "register_hook" and not _is_of_fabric(*rest, **kwargs)):
         x.observe(name)
     return NotImplemented
+
+
+def _is_of_fsdp(hook: object) -> bool:
+    """FSDP2's hook only waits for the backward pass to begin, which an operand shows too."""
+    return type(getattr(hook, "__self__", None)).__name__ == "FSDPState"
 
 
 def _is_of_fabric(hook: object) -> bool:

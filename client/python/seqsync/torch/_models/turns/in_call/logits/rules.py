@@ -151,7 +151,7 @@ def _pointwise(operator: Any, x: TermTensor, args: Sequence[Any], kwargs: dict[s
 
     is_saved = operator is torch.ops.aten.mul.Tensor and x.requires_grad and torch.is_grad_enabled()
     parents = [term_of(args[i], x, is_saved) for i in positions]
-    return x.of(RowWise(on_rows, parents, x.term.axis), geometry, x.device)
+    return x.of(RowWise(on_rows, parents, x.term.axis, is_pointwise=True), geometry, x.device)
 
 
 def _geometry(x: Tensor) -> Tensor:

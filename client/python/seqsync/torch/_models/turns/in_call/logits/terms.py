@@ -141,12 +141,19 @@ class Linear(Term):
 class RowWise(Term):
     """A `function` of the same rows of each of `parents`."""
 
-    def __init__(self, function: Callable[..., Tensor], parents: Sequence[Term], axis: int) -> None:
+    def __init__(
+        self,
+        function: Callable[..., Tensor],
+        parents: Sequence[Term],
+        axis: int,
+        is_pointwise: bool = False,
+    ) -> None:
         super().__init__(axis, parents)
-        self._function = function
+        self.function = function
+        self.is_pointwise = is_pointwise
 
     def rows(self, index: Tensor, block: RowBlock) -> Tensor:
-        return self._function(*(block.rows(parent, index) for parent in self.parents))
+        return self.function(*(block.rows(parent, index) for parent in self.parents))
 
 
 class Selection(Term):

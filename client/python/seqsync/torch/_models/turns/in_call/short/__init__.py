@@ -1,0 +1,10 @@
+"""Lets short batches run whole, each on its own rank and all at once, in place of their turns.
+
+    tokens.py     how many tokens a call will have, from the shapes of its inputs
+    limits.py     how many fit whole
+    planner.py    asks the daemon which calls get a turn
+    head.py       keeps a whole call from holding all its logits
+
+If no call gets a turn, each runs as without seqsync. Otherwise the short ones are the last pass of
+the relay, in `whole_passes.py`.
+"""

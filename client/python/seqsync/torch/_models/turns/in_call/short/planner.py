@@ -1,0 +1,73 @@
+"""Asks the daemon which calls get a turn. See daemon/plan/turns.h."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from torch import nn
+
+from seqsync.errors import warn
+from seqsync.torch._core import owners
+from seqsync.torch._core.runtime import Runtime
+from seqsync.torch._models.separate.cost import AssumedTransformer, Cost, cost_of
+from seqsync.torch._transport.job import Job
+
+# What a turn adds on the host to a split call: in all, and for a counted operator in all passes.
+_TURN_NS = 10_000_000
+_OPERATOR_NS = 600_000
+
+
+class TurnPlan(NamedTuple):
+    """The ranks are those of this rank's group, each list with the longest call first."""
+
+    owners: Sequence[int]  # of the calls that get a turn
+    whole: Sequence[int]
+    heads: Sequence[nn.Linear]  # whose logits this rank defers in a whole call
+
+
+def cost_of_turn(transformer: AssumedTransformer, tokens: float, samples: int, size: int) -> Cost:
+    """`size` is that of the arguments, in bytes."""
+    if math.isinf(tokens):
+        return Cost()
+    counts = transformer.counts_of(tokens, samples)
+    cost = cost_of(counts, size)
+    return cost._replace(overhead_ns=cost.overhead_ns + _TURN_NS + _OPERATOR_NS * counts.operators)
+
+
+class Planner:
+    """Plans for this rank's group, or `in_step` for all groups. Creating it is collective."""
+
+    def __init__(self, runtime: Runtime, in_step: bool) -> None:
+        self._runtime = runtime
+        self._in_step = in_step
+        ranks = runtime.everyone if in_step else runtime.group
+        rates = runtime.jobs.current.rates(runtime.group, runtime.settings.speeds, runtime.device)
+        weight_bytes = _bytes_of_pass(runtime.settings.module) if in_step else 0
+        # Each rank asks its own daemon, and all must get the same answer.
+        rows = ranks.numbers(self._job.plans_turns(), weight_bytes, *map(int, rates))
+        self._is_supported, self._weight_bytes, *self._rates = map(min, zip(*rows, strict=True))
+        if not self._is_supported:
+            warn("short batches get a turn too, since a seqsyncd is too old to plan; upgrade it")
+
+    @property
+    def _job(self) -> Job:
+        jobs = self._runtime.jobs
+        return jobs.world.job if self._in_step and jobs.world else jobs.current
+
+    def plan(self, costs: Sequence[Cost], fits_whole: Sequence[bool]) -> list[bool]:
+        """Returns whether each call gets a turn. All ranks pass the same arguments."""
+        if not self._is_supported:
+            return [True] * len(costs)
+        size = self._runtime.group.size
+        calls = self._job.plan_turns(costs, self._rates, size, fits_whole, self._weight_bytes)
+        return [len(call.ranks) > 1 for call in calls]
+
+
+def _bytes_of_pass(module: nn.Module) -> int:
+    """ZeRO reduces the gradients in each pass. Sharded weights are also gathered, twice."""
+    sizes = [(owners.full_shape(p).numel() * p.itemsize, p) for p in module.parameters()]
+    reduced = sum(size for size, p in sizes if p.requires_grad)
+    gathered = sum(size for size, _ in sizes) if owners.has_sharded_weights(module) else 0
+    return reduced + 2 * gathered

@@ -1,0 +1,98 @@
+"""Predicts the tokens of a call before it runs, from those that earlier split calls have had.
+
+    model(clip, prompt)     # the tokens have grown with the clip, whatever the prompt's size
+
+Bytes would mislead, since a prompt or a mask may be the largest input. In doubt, a prediction is
+too high. The call then gets a turn, which shows its tokens.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from typing import NamedTuple
+
+from torch import Tensor
+
+from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.unsplit_call import has_long_input
+
+_PROPORTIONAL = 1.1  # the most that tokens per element may vary, as strides and padding round
+_LARGE_PICKLE = 1 << 16  # bytes, which may then be the frames of a clip
+_PICKLE = "(all that is no tensor)"
+_INPUTS_KEPT = 4096
+
+
+class InputSize(NamedTuple):
+    elements: int
+    rows: int  # its own tokens, as those of a prompt
+    most_tokens: float  # however a model may read it
+
+
+Sizes = dict[str, InputSize]
+
+
+def sizes_of(inputs: Inputs, pickled_bytes: int) -> Sizes:
+    sizes = {name: _size_of(x) for name, x in tensors_of(inputs).items() if x.numel()}
+    if pickled_bytes > _LARGE_PICKLE or not has_long_input(inputs):
+        sizes[_PICKLE] = InputSize(max(pickled_bytes, 1), 0, math.inf)
+    return sizes
+
+
+def _size_of(x: Tensor) -> InputSize:
+    elements = x.numel()
+    if x.ndim < 2 or (x.ndim == 2 and not x.is_floating_point()):
+        return InputSize(elements, elements, elements)
+    channels = 1 if x.ndim == 2 else min(x.shape[1:3])  # they come before or after the tokens
+    return InputSize(elements, elements // x.shape[-1], elements // channels)
+
+
+@dataclasses.dataclass
+class _Seen:
+    """One input, in all split calls so far."""
+
+    least_ratio: float  # of tokens to elements
+    most_ratio: float
+    elements: int | None  # unless they have varied
+
+    @property
+    def is_proportional(self) -> bool:
+        return self.most_ratio <= _PROPORTIONAL * self.least_ratio
+
+
+class TokenCounts:
+    """Those of one module's calls. Nothing here communicates."""
+
+    def __init__(self) -> None:
+        self._seen: dict[str, _Seen] = {}
+        self._joined = 0  # tokens that attention adds, such as a prompt's beside an image
+
+    def add(self, sizes: Sizes, tokens: int, attended: int) -> None:
+        """Notes a call whose split began with so many `tokens`, and whose attention had so many."""
+        self._joined = max(self._joined, attended - tokens)
+        for name, size in sizes.items():
+            ratio = tokens / size.elements if tokens else math.inf
+            if seen := self._seen.get(name):
+                seen.least_ratio = min(seen.least_ratio, ratio)
+                seen.most_ratio = max(seen.most_ratio, ratio)
+                seen.elements = size.elements if size.elements == seen.elements else None
+            elif len(self._seen) < _INPUTS_KEPT:
+                self._seen[name] = _Seen(ratio, ratio, size.elements)
+
+    def predict(self, sizes: Sizes) -> float:
+        """Returns the most tokens that a call may have, or infinity."""
+        if not self._seen:
+            return max(size.most_tokens for size in sizes.values())
+        known = {name: self._seen[name] for name in sizes if name in self._seen}
+        with_tokens = [name for name, seen in known.items() if seen.is_proportional]
+        with_tokens = with_tokens or [x for x in known if known[x].elements != sizes[x].elements]
+        if not with_tokens:
+            return math.inf
+        tokens = max(known[name].most_ratio * sizes[name].elements for name in with_tokens)
+        others = [
+            size.rows if name in known else size.most_tokens
+            for name, size in sizes.items()
+            if name not in with_tokens
+        ]
+        return max([round(tokens, 3) + self._joined, *others])
