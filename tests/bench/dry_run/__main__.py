@@ -6,12 +6,13 @@ import sys
 import conftest
 from result_rows import argument_parser, finish, print_rows
 
-from dry_run import costs, ranks, report
+from dry_run import costs, ranks, report, turns
 
 
 def main():
     parser = argument_parser("dry-run", __doc__)
-    parser.add_argument("--only", nargs="+", choices=report.JOBS, default=report.JOBS)
+    names = [*report.JOBS, *turns.jobs()]
+    parser.add_argument("--only", nargs="+", choices=names, default=names)
     parser.add_argument("--all-layers", action="store_true", help="do not repeat a layer's trace")
     args = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
@@ -19,6 +20,9 @@ def main():
     print(costs.ASSUMPTIONS)
     rows = []
     for name in args.only:
+        if name not in report.JOBS:
+            rows += print_rows(turns.run(name))
+            continue
         title, job = report.JOBS[name]
         if args.all_layers:
             job = dataclasses.replace(job, depth=job.model.layers)

@@ -41,7 +41,7 @@ _OVERWRITES = {"copy_", "fill_", "zero_", "_foreach_copy_", "_chunk_cat", "split
 
 class Cost(NamedTuple):
     # An attention kernel, "products", "memory", "download", "upload" or the kind of a transfer.
-    # The host alone has "plan", "wait" and "mark".
+    # The host alone has "plan", "wait" and the marks.
     kind: str
     seconds: float
 

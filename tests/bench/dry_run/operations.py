@@ -13,7 +13,7 @@ from dry_run import costs
 from dry_run.costs import Cost
 from seqsync.torch._internals import compat
 
-_MARK_SHAPE = [1] * 7  # of a tensor that no model has
+_MARK_SHAPES = {"forward mark": [1] * 7, "backward mark": [1] * 8}  # of tensors that no model has
 
 
 class Transfer(NamedTuple):
@@ -37,25 +37,24 @@ class Operation(NamedTuple):
 
 def mark_layers(blocks):
     """Has a trace show where each block's forward pass ends, and where its backward pass begins."""
-    mark = torch.zeros(_MARK_SHAPE, device="cuda")
 
-    def add_mark(_=None):
-        mark.zero_()
+    def add_mark(kind):
+        torch.empty(_MARK_SHAPES[kind], device="cuda").zero_()
 
     def after_forward(_block, _inputs, output):
         if not compat.in_backward():
-            add_mark()
+            add_mark("forward mark")
             hidden = output[0] if isinstance(output, tuple) else output
-            hidden.grad_fn.register_prehook(add_mark)
+            hidden.grad_fn.register_prehook(lambda _: add_mark("backward mark"))
 
     for block in blocks:
         block.register_forward_hook(after_forward)
 
 
 def marks_of(operations):
-    """Returns the positions of the marks of each pass."""
-    marks = [i for i, each in enumerate(operations) if each.cost.kind == "mark"]
-    return marks[: len(marks) // 2], marks[len(marks) // 2 :]
+    """Returns the positions of the marks of all forward passes, and of all backward passes."""
+    kinds = [each.cost.kind for each in operations]
+    return [[i for i, kind in enumerate(kinds) if kind == wanted] for wanted in _MARK_SHAPES]
 
 
 def of_trace(launches, host_factor):
@@ -66,7 +65,7 @@ def of_trace(launches, host_factor):
     for launch in launches:
         operation = _priced(launch, (launch.host_seconds - host_seconds) * host_factor)
         host_seconds = launch.host_seconds
-        if operation.cost.kind not in ("plan", "mark"):
+        if operation.cost.kind not in ("plan", *_MARK_SHAPES):
             earlier = clocks[launch.stream]
             clock = clocks[launch.stream] = dict(enumerate(launch.clock))
             lags = tuple(
@@ -94,8 +93,9 @@ def _priced(launch, host_seconds):
         attention = costs.Attention.of(launch)
         kernel = launch.name.split("_")[1]
         return Operation(host_seconds, attention.cost(kernel), attention=attention)
-    if launch.operands[0].shape == _MARK_SHAPE:
-        return Operation(host_seconds, Cost("mark", 0))
+    for kind, shape in _MARK_SHAPES.items():
+        if launch.operands[0].shape == shape:
+            return Operation(host_seconds, Cost(kind, 0))
     cost = costs.of_kernel(launch)
     size = launch.operands[0].bytes if cost.kind == "download" else 0
     return Operation(host_seconds, cost, size=size)
@@ -122,10 +122,12 @@ def extended(operations, depth, layers):
     if depth == layers:
         return operations
     forward, backward = marks_of(operations)
-    assert len(forward) == depth >= 3, f"{len(forward)} marks for {depth} layers"
+    assert depth >= 3 and len(forward) % depth == 0, f"{len(forward)} marks for {depth} layers"
+    second_layers = [forward[i : i + 2] for i in range(0, len(forward), depth)]
+    second_layers += [backward[i + 1 : i + 3] for i in range(0, len(backward), depth)]
     result = []
     done = 0
-    for start, end in (forward[:2], backward[1:3]):
+    for start, end in sorted(second_layers):
         result += operations[done:end]
         done = end
         layer = operations[start:end]
@@ -141,7 +143,7 @@ def with_median_host(by_rank):
     """
     parts = []
     for operations in by_rank:
-        cuts = [0, *itertools.chain(*marks_of(operations)), len(operations)]
+        cuts = [0, *sorted(itertools.chain(*marks_of(operations))), len(operations)]
         parts.append([operations[start:end] for start, end in itertools.pairwise(cuts)])
     results = [[] for _ in by_rank]
     for of_ranks in zip(*parts, strict=True):

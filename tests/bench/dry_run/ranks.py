@@ -27,7 +27,7 @@ DEADLINE_SECONDS = 3600
 # never succeeds by itself, or a slow machine would order more work after it than a fast one.
 SETTINGS = mock_gpu.settings(
     without_values=True,
-    memory_mib=256 << 10,
+    memory_mib=512 << 10,
     lag=DEADLINE_SECONDS,
     link=costs.NVLINK,
     network=costs.NETWORK,

@@ -1,6 +1,6 @@
 """Runs train.py under torchrun, with and without SEQSYNC_SPLIT.
 
-A speed is the time of the plain run over that of the split one, for all steps after the first
+A time is that of the split run over that of the plain one, for all steps after the first
 two. The runs alternate, and the row has the median of the rounds and their range over it.
 """
 
@@ -46,26 +46,30 @@ def memory(rounds):
         yield row(name, [split / plain], "ratio", target)
 
 
-def speeds(rounds, *arguments):
+def times(rounds, *arguments):
     ratios = []
     for _ in range(rounds):
         plain, split = (train(2, is_split, *arguments)["ends"] for is_split in (False, True))
-        ratios.append((plain[-1] - plain[WARM_UP - 1]) / (split[-1] - split[WARM_UP - 1]))
+        ratios.append((split[-1] - split[WARM_UP - 1]) / (plain[-1] - plain[WARM_UP - 1]))
     return ratios
 
 
 def mixed(rounds):
-    ratios = speeds(rounds, "--steps", 18)
-    yield row("speed on 2 ranks, images and clips", ratios, "ratio", 1.25, is_minimum=True)
+    yield row("time on 2 ranks, images and clips", times(rounds, "--steps", 18), "ratio", 0.7)
 
 
 def equal(rounds):
-    ratios = speeds(rounds, "--steps", 6, "--frames", 13)
-    yield row("speed on 2 ranks, equal clips", ratios, "ratio", 0.9, is_minimum=True)
+    ratios = times(rounds, "--steps", 6, "--frames", 13)
+    yield row("time on 2 ranks, equal clips", ratios, "ratio", 1 / 0.9)
+
+
+def short(rounds):
+    ratios = times(rounds, "--steps", 32, "--first-frames", 13, "--frames", 4)
+    yield row("time on 2 ranks, short clips after a long one", ratios, "ratio", 1.03)
 
 
 def main():
-    parts = {part.__name__: part for part in (weights, memory, mixed, equal)}
+    parts = {part.__name__: part for part in (weights, memory, mixed, equal, short)}
     parser = argument_parser("turns", __doc__)
     parser.add_argument("--part", action="append", choices=parts)
     parser.add_argument("--rounds", type=at_least(1), default=3)

@@ -18,6 +18,7 @@ from torch.distributed.fsdp import fully_shard
 parser = argparse.ArgumentParser()
 parser.add_argument("result")
 parser.add_argument("--frames", type=int, help="of every clip; by default half are images")
+parser.add_argument("--first-frames", type=int, help="of the clips of the first step")
 parser.add_argument("--steps", type=int, required=True)
 parser.add_argument("--activations", action="store_true", help="count them, which takes time")
 args = parser.parse_args()
@@ -30,13 +31,15 @@ for module in (*model.blocks, model):
     fully_shard(module)
 
 
-def draw_clip():
+def draw_clip(number):
     """A latent frame has 256 tokens."""
     frames = args.frames or random.choice([1, random.randint(5, 21)])
+    if args.first_frames and number < accelerator.num_processes:
+        frames = args.first_frames
     return torch.randn(4, frames, 32, 32), torch.randn(32, 64)
 
 
-clips = [draw_clip() for _ in range(args.steps * accelerator.num_processes)]
+clips = [draw_clip(i) for i in range(args.steps * accelerator.num_processes)]
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 model = accelerator.prepare_model(model, device_placement=False, evaluation_mode=True)
 optimizer, loader = accelerator.prepare(optimizer, torch.utils.data.DataLoader(clips))
