@@ -157,12 +157,15 @@ def _is_decided(module: nn.Module) -> bool:
 
 
 def _warn_if_recomputed(module: nn.Module) -> None:
-    """Under a reentrant checkpoint, the only call with gradients is in the backward pass."""
+    """The only call with gradients may be in the backward pass, where no turn can begin."""
     model: WatchedModel | None = vars(module).get(MARK)
     if model is None or model.module is not module or process.turn or running.call:
         return
     if compat.in_backward() and torch.is_grad_enabled() and model.is_on():
-        model.warn_of_whole(f"{type(module).__name__} runs unsplit, since {CHECKPOINTED}")
+        model.warn_of_whole(
+            f"{type(module).__name__} runs unsplit, since the backward pass calls it. Either a "
+            f"loss caches its gradients, or {CHECKPOINTED}"
+        )
 
 
 def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wrapping:
