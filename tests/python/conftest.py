@@ -178,6 +178,14 @@ def gpus():
         yield functools.partial(server.call, gpu_ranks.run_on_gpus)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _autograd_without_threads():
+    """The first backward pass starts a thread for each GPU, and after a `FakeTensorMode` there is
+    one. No forked rank could then run a backward pass."""
+    if "MOCK_GPU_BUILD" not in os.environ and (torch := sys.modules.get("torch")):
+        torch.ones((), requires_grad=True).backward()
+
+
 def _is_pytorch_patched():
     autograd = sys.modules.get("torch.autograd")
     return "seqsync" in str(autograd and getattr(autograd.Function.apply, "__module__", ""))
