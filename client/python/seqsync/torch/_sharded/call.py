@@ -75,6 +75,7 @@ class _Running(threading.local):
     is_agreed = False  # all ranks are known to run the present operator
     call_line = ""  # of the script, on a thread that computes for it
     needs_padding = False  # the script may read the outputs at padded positions
+    has_owner = False  # one rank gets the outputs of the call, and gets them whole
     in_marked_module = False  # which may exchange its tokens; see _models/rows.py
 
 

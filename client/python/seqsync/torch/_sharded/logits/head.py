@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.logits import head_chunks
 from seqsync.torch._sharded.logits.head_chunks import Autocast, Transform
 from seqsync.torch._sharded.logits.trace import Trace, Use
@@ -157,7 +158,8 @@ def _is_worth_deferring(op: Op, x: Tensor, weight: Tensor) -> bool:
     if classes < _MIN_WIDENING * width and classes != op.call.vocabulary:
         return False
     rows = math.prod(x.shape[:-1])
-    return rows >= width * op.call.group.size and rows * classes * x.itemsize > SMALL_BYTES
+    shards = 1 if running.has_owner else op.call.group.size
+    return rows >= width * shards and rows * classes * x.itemsize > SMALL_BYTES
 
 
 def _can_defer(x: Tensor, weights: Sequence[Tensor]) -> bool:

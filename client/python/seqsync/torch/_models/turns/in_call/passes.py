@@ -127,7 +127,8 @@ class Passes:
         sizes = sizes_of(inputs, pickled_bytes)
         earlier = weakref.ref(adapter.latest) if adapter.latest else lambda: None
         with patched(running, "needs_padding", request.needs_padding):
-            value = request.method(inputs)
+            with patched(running, "has_owner", True):
+                value = request.method(inputs)
         if request.limits and adapter.latest and adapter.latest is not earlier():
             request.limits.add(sizes, adapter.latest, not request.needs_padding)
         return value

@@ -15,6 +15,7 @@ from typing import Any, NoReturn, TypeGuard
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError, warn
+from seqsync.torch._core.owners import full_shape
 from seqsync.torch._models.separate import own_logits
 from seqsync.torch._models.separate.packing import pack
 from seqsync.torch._models.turns.in_call import contents, logits
@@ -132,7 +133,11 @@ def _are_large_logits(x: Tensor) -> TypeGuard[Sharded]:
     return is_split(x) and x.shape[-1] >= _VOCABULARY and x.nbytes >= LARGE_BYTES
 
 
-def _warn_of_whole_logits(x: Tensor) -> None:
+def _warn_of_whole_logits(x: Sharded) -> None:
+    """Those of a few tokens are smaller than their head's weight, and so were not deferred."""
+    weights = x.call.context.module.parameters()
+    if any(full_shape(p).numel() > x.numel() for p in weights):
+        return
     warn(
         f"the call at {source_line()} returns logits ({x.nbytes / 2**20:.0f} MiB) that do not come "
         "straight from one linear layer, so its owner gets them whole and saves none of their "
