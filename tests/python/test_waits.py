@@ -278,8 +278,8 @@ def alone(call: Callable[[], object]) -> str:
     also ends the barrier, so that rank 1 catches up."""
     group = dist.new_group(backend="gloo", timeout=datetime.timedelta(seconds=DEADLINE))
     _waits.log.filters.clear()
-    if rank() == 0:
-        messages = on_log("has waited", lambda: dist.barrier(group))
+    if rank() == 0:  # on a busy machine, its first warning may not know of the others yet
+        messages = on_log("has waited.*missing: ", lambda: dist.barrier(group))
     else:
         messages = [""]
         dist.barrier(group)
