@@ -5,10 +5,8 @@
 #include "client/ctl/query/hidden.h"
 
 static const struct table_column columns[] = {
-    {"CALL OF", TABLE_RIGHT},
-    {"RUNS ON", TABLE_RIGHT},
-    {"PREDICTED", TABLE_RIGHT},
-    {"IF WHOLE", TABLE_RIGHT},
+    {"CALL OF", TABLE_RIGHT},  {"RUNS ON", TABLE_RIGHT}, {"PREDICTED", TABLE_RIGHT},
+    {"IF WHOLE", TABLE_RIGHT}, {"RUNS", 0},
 };
 
 json_t *calls_json(const Seqsync__Admin__Shards *shards)
@@ -42,6 +40,7 @@ int calls_print(const struct ctl *ctl, const Seqsync__Admin__Shards *shards, str
         }
         hidden_seconds(table, call->seconds);
         hidden_seconds(table, call->whole_seconds);
+        table_cell(table, "%s", call->rank_count > 1 ? "split" : "whole");
     }
     const int status = table_print(table, ctl, error);
     table_free(table);

@@ -1,5 +1,6 @@
 """The loops of turns/in_call with NCCL, CUDA's streams and its allocator, and what they keep."""
 
+import gc
 import os
 
 import mock_gpu
@@ -79,11 +80,11 @@ def test_zero(gpus, tmp_path):
     gpus(with_zero, tmp_path, env={"DS_ACCELERATOR": "cuda"})
 
 
-def language_model():
+def language_model(**options):
     from transformers import LlamaConfig, LlamaForCausalLM
 
     sizes = {"hidden_size": 512, "intermediate_size": 2048, "num_attention_heads": 4}
-    return LlamaForCausalLM(LlamaConfig(vocab_size=32768, num_hidden_layers=4, **sizes))
+    return LlamaForCausalLM(LlamaConfig(vocab_size=32768, num_hidden_layers=4, **sizes, **options))
 
 
 def denoiser():
@@ -128,12 +129,20 @@ def test_the_peak_of_the_fullest_rank(gpus, tmp_path, workers, target):
 
 
 def peak_of_mixed_lengths(make, loss_of):
-    """The second batch of rank 1 is a share of the first, and so runs whole."""
+    """The later batches are up to a share of the first, so some run whole."""
     job = Job("DDP", "cuda")
     model = job.wrap(make)
+    gc.collect()
     torch.cuda.reset_peak_memory_stats()
     before = torch.cuda.memory_allocated()
-    for lengths in ((32768, 32768), (32768, 32768), (32768, 16384), (16384, 16000)):
+    for lengths in (
+        (16384, 16384),
+        (16384, 16384),
+        (16384, 8192),
+        (8192, 5000),
+        (5000, 900),
+        (800, 700),
+    ):
         loss_of(model, job.batch(lengths[job.rank])).backward()
     return torch.cuda.max_memory_allocated() - before, seqsync.torch.explain(model).batches.whole
 
@@ -143,10 +152,16 @@ def with_own_loss(model, x):
     return model(ids, labels=ids, use_cache=False).loss
 
 
+def with_two_calls(model, x):
+    return error(model(x), 1) + error(model(x[:, : x.shape[1] // 2]), 1)
+
+
 def peaks_over_turns(folder):
     join(folder)
     set_variable(2)
-    cases = [(denoiser, lambda model, x: error(model(x), x)), (language_model, with_own_loss)]
+    cases = [(denoiser, lambda model, x: error(model(x), x)), (denoiser, with_two_calls)]
+    for kernel in ("sdpa", "eager"):
+        cases.append((lambda x=kernel: language_model(attn_implementation=x), with_own_loss))
     with short.threshold(0):
         in_turns = [peak_of_mixed_lengths(*case)[0] for case in cases]
     found = [peak_of_mixed_lengths(*case) for case in cases]

@@ -98,6 +98,45 @@ def derivative(job):
         job.step(model)
 
 
+@expecting(whole=True)
+def two_backward_passes(job):
+    """That of a short call comes while the ranks would wait in a long one. It is not for DDP."""
+    model = job.wrap()
+    for first in (LONG, LONG, LONG, 20):
+        if first == LONG:
+            job.backward(error(model(job.batch(first)), 1), model)
+        else:
+            losses = [error(model(job.batch(tokens)), 1) for tokens in (first, LONG)]
+            for loss in losses:
+                job.backward(loss, model)
+        job.step(model)
+
+
+class AddsLoss(torch.autograd.Function):
+    """As DeepSeek adds the loss that balances its experts."""
+
+    @staticmethod
+    def forward(ctx, x, loss):
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad, grad.new_ones(())
+
+
+@expecting(whole=True)
+def loss_in_the_backward_pass(job):
+    class Balanced(Net):
+        def forward(self, x):
+            y = super().forward(x)
+            return AddsLoss.apply(y, 0.1 * y.square().mean())
+
+    model = job.wrap(Balanced)
+    for tokens in each_step(job, STEPS[:3]):
+        job.backward(error(model(job.batch(tokens)), 1), model)
+        job.step(model)
+
+
 class WithPrompt(Net):
     def __init__(self):
         super().__init__()
@@ -146,4 +185,7 @@ def language_model(job):
         job.step(model)
 
 
-LOOPS = mixed, mixed_in_a_replay, mixed_with_threshold, two_calls, language_model
+LOOPS = (
+    *(mixed, mixed_in_a_replay, mixed_with_threshold, two_calls),
+    *(loss_in_the_backward_pass, language_model),
+)

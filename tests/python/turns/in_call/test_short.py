@@ -53,6 +53,8 @@ def test_only_long_batches_get_a_turn(launch):
 @pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
 def test_replays_further_calls_and_logits(launch, wrapper):
     functions = *short.LOOPS[1:], short.derivative
+    if wrapper == "FSDP2":
+        functions = short.two_backward_passes, *functions
     *_, with_logits, _ = probes_by_rank(launch(compare, 2, cases(wrapper, *functions)))[0]
     assert with_logits["steps"][1:3] == [["OwnLogits"], ["Sharded", "OwnLogits"]]
 
@@ -60,7 +62,8 @@ def test_replays_further_calls_and_logits(launch, wrapper):
 @thorough
 @pytest.mark.xdist_group("frameworks")
 def test_zero(launch, with_deepspeed):
-    functions = short.mixed, short.mixed_in_a_replay, short.two_calls, short.language_model
+    functions = short.mixed, short.mixed_in_a_replay, short.two_calls
+    functions += short.loss_in_the_backward_pass, short.language_model
     on_zero = cases("ZeRO-2", *functions) + cases("ZeRO-3", *functions)
     for mixed, *_, with_logits in probes_by_rank(launch(compare, 2, on_zero)):
         assert mixed["steps"][2] == [-200, 30]  # all ranks make each pass
@@ -126,6 +129,7 @@ def _shown_by_seqctl():
     names = [x["name"] for x in json.loads(seqctl("jobs", "--json"))["jobs"]]
     (name,) = (x for x in names if Adapter.of(model).context.runtime.jobs.name in x)
     calls = json.loads(seqctl("shards", "--json", name))["calls"]
+    assert re.search(r"\n +0 +0 .* whole\n +1 +0-1 .* split\n", seqctl("shards", name))
     dist.barrier()
     return name, [x["rank_count"] for x in calls]
 
@@ -202,9 +206,10 @@ def clip(frames, prompt=512):
 def test_tokens_follow_the_input_that_has_them():
     counts = TokenCounts()
     assert counts.predict(clip(1)) >= 1560  # a patch has 2 x 2 pixels
-    counts.add(clip(21), 21 * 1560, 21 * 1560 + 512)
+    counts.add(clip(21), 21 * 1560, {21 * 1560 + 512}, 8)
     assert counts.predict(clip(1)) == 21 * 1560 + 512  # the prompt might have them
-    counts.add(clip(9), 9 * 1560, 9 * 1560 + 512)
+    counts.add(clip(9), 9 * 1560, {9 * 1560 + 512}, 8)
+    counts.add(clip(1), 0, {8}, 8)  # it has split nothing
     assert counts.predict(clip(1)) == 1560 + 512
     assert counts.predict(clip(21, prompt=1)) >= 21 * 1560
     assert counts.predict(clip(1, prompt=9000)) >= 9000
@@ -216,8 +221,17 @@ def test_tokens_that_no_input_explains_have_no_limit():
     paths = sizes_of({"path": "a.mp4", "time": torch.ones(1)}, 300)
     assert counts.predict(paths) == math.inf
     for tokens in (100, 9000):
-        counts.add(paths, tokens, tokens)
+        counts.add(paths, tokens, {tokens}, 8)
     assert counts.predict(paths) == math.inf
-    convolutions = TokenCounts()
-    convolutions.add(clip(9), 0, 2)
-    assert convolutions.predict(clip(1)) == math.inf
+
+
+def test_each_part_of_a_vision_language_model_must_fit():
+    def sizes(text, patches):
+        inputs = {"ids": torch.ones(1, text, dtype=int), "pixels": torch.empty(patches, 1176)}
+        return sizes_of(inputs, 300)
+
+    counts = TokenCounts()
+    for text, patches in ((110, 400), (150, 200)):
+        counts.add(sizes(text, patches), patches, {text, patches}, 2)
+    assert counts.fit_in_each_part(sizes(70, 40))
+    assert not counts.fit_in_each_part(sizes(190, 40))

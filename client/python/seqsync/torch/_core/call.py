@@ -166,9 +166,9 @@ class Call:
             self.runtime.jobs.loss.add(loss)
 
     @property
-    def attended_tokens(self) -> int:
-        """Those of its largest attention, without skipped padding."""
-        return max((sum(lengths) for lengths, _ in self._planned), default=0)
+    def attended_tokens(self) -> set[int]:
+        """The tokens of each of its kinds of attention, without skipped padding."""
+        return {sum(lengths) for lengths, _ in self._planned}
 
     def attention_kernels(self) -> Counter[tuple[str, bool]]:
         """Returns the sum of `StepState.kernels` over this call's steps."""

@@ -120,7 +120,7 @@ class SplitCall(Call):
         self.samples = 0  # in the batch, if that is known
         self.most_tokens = 0  # with which a split has begun so far
         self.most_ids = 0  # likewise, in an embedding
-        self.deferred_head: tuple[int, int] | None = None  # the shape of its weight
+        self.deferred_head: tuple[int, int] | None = None  # its shape, unless it was computed
         self.script_stack = script_stack()
         self.gathered_afterwards = 0  # bytes
         self._memo: dict[Hashable, Any] = {}

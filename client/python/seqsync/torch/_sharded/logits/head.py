@@ -70,6 +70,9 @@ class Head(NamedTuple):
     @compat.unrecorded
     def compute(self) -> Tensor:
         """Computes this rank's shard, with a gradient in whatever mode the first reader runs."""
+        call = self.hidden.call
+        if call.deferred_head and call.deferred_head[0] == len(self.weights[0]):
+            call.deferred_head = None
         hooks: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
         if compat.in_checkpoint():  # it would not repeat this, so it must not see what is saved
             hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda x: x)

@@ -74,7 +74,7 @@ def _linear_on_rows(op: Op, split: Split, x: Tensor | None = None) -> Tensor:
     # The large logits of an output head are deferred (see head.py). They keep a copy of the input,
     # which the model may overwrite in the meantime.
     hidden = from_local(op.call, rows.to(logits_dtype, copy=True), *split)
-    op.call.deferred_head = weight.shape[0], weight.shape[1]
+    op.call.deferred_head = max(op.call.deferred_head or (0, 0), (len(weight), weight.shape[1]))
     return head.defer(hidden, weights)
 
 

@@ -170,10 +170,10 @@ def _agree(
     kept = [type(x).__name__ for x in request.kept_on_rank(arguments)]
     autocast = torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type)
     limits = None if step and step.generates else model.limits(module, has_gradients)
-    fit = _fit(model, module, limits, sizes_of(inputs, len(arguments.data)))
-    cost = (
-        cost_of_turn(limits.transformer, fit.tokens, _samples(inputs), size) if limits else Cost()
-    )
+    position = len(model.awaiting) + _awaiting_turns(model)
+    samples = _samples(inputs)
+    fit = _fit(model, module, limits, sizes_of(inputs, len(arguments.data)), samples, position)
+    cost = cost_of_turn(limits.transformer, fit.tokens, samples, size) if limits else Cost()
 
     rows = _meet(
         model,
@@ -200,6 +200,7 @@ def _agree(
     saved = request.Request(runtime, module, method, inputs, arguments, changing, is_averaged)
     saved.needs_padding = not (step and step.reads_only_loss)
     saved.limits = limits
+    saved.position = position
     for p in saved.trainable():
         model.add_weight(p)
     is_relayed = not any(x.expects_wait for x in offers)
@@ -226,21 +227,32 @@ def _are_worth_turns(model: WatchedModel, offers: Sequence[_Offer]) -> bool:
 # Which calls get a turn
 
 
-def _fit(model: WatchedModel, module: nn.Module, limits: Limits | None, sizes: Sizes) -> Fit:
+def _awaiting_turns(model: WatchedModel) -> int:
+    return sum(call.model is model for call in relay.alive)
+
+
+def _fit(
+    model: WatchedModel,
+    module: nn.Module,
+    limits: Limits | None,
+    sizes: Sizes,
+    samples: int,
+    position: int,
+) -> Fit:
     assert model.adapter
     if limits is None or model.adapter.awaits_verification:
         return Fit(math.inf, False)
-    # ZeRO puts hooks on the logits that need their whole gradient.
-    fit = limits.fit(module, sizes, model.run.threshold(), may_defer=not model.adapter.is_in_zero)
-    if not fit.fits_whole:
-        return fit
+    tokens = limits.predict(sizes)
     # FSDP2 and ZeRO cannot begin the passes of an earlier call in the midst of a plain one.
-    if model.communicates and torch.is_grad_enabled():
-        if any(call.model is model for call in relay.alive):
-            return Fit(fit.tokens, False)
+    if model.communicates and torch.is_grad_enabled() and _awaiting_turns(model):
+        return Fit(tokens, False)
     if model.has_several_groups and model.runtime.has_new_weights():
-        return Fit(fit.tokens, False)
-    return fit
+        return Fit(tokens, False)
+    if (threshold := model.run.threshold()) is not None:
+        return Fit(tokens, tokens <= threshold)
+    # ZeRO puts hooks on the logits that need their whole gradient.
+    can_defer = not model.adapter.is_in_zero and bool(limits.heads_in(module))
+    return limits.fit(sizes, samples, position, can_defer)
 
 
 def _samples(inputs: Inputs) -> int:

@@ -190,7 +190,9 @@ def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wra
         if isinstance(call, TurnPlan):
             _count(model, module, call)
             with head.deferring(call.heads):
-                return (yield from _run_whole(args, kwargs))
+                result = yield from _run_whole(args, kwargs)
+            model.awaiting.add(result)
+            return result
         call.is_of_wrapper = called is not module
         result = call.run()
     except NeedsAllBatches as found:

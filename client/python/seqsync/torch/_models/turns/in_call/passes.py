@@ -130,7 +130,7 @@ class Passes:
             with patched(running, "has_owner", True):
                 value = request.method(inputs)
         if request.limits and adapter.latest and adapter.latest is not earlier():
-            request.limits.add(sizes, adapter.latest, not request.needs_padding)
+            request.limits.add(sizes, adapter.latest, request.position, not request.needs_padding)
         return value
 
     def _forward(self) -> ForwardResult:

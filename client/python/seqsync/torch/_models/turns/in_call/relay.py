@@ -343,5 +343,7 @@ class _Node(torch.autograd.Function):
             ctx.call_in_turns = None
         pairs = zip(grads, ctx.is_differentiable, strict=True)
         input_grads = call.backward([grad for grad, is_used in pairs if is_used])
+        if ctx.call_in_turns is None:  # plans must not depend on the garbage collector
+            alive.discard(call)
         are_needed = zip(input_grads, ctx.needs_input_grad[3:], strict=True)
         return None, None, None, *(grad if is_needed else None for grad, is_needed in are_needed)

@@ -22,6 +22,7 @@ from seqsync.torch._models.turns.in_call import holding
 from seqsync.torch._models.turns.in_call.hold_times import HoldTimes
 from seqsync.torch._models.turns.in_call.local_gradients import LocalGradients
 from seqsync.torch._models.turns.in_call.reducers import Reducer
+from seqsync.torch._models.turns.in_call.short.awaiting import AwaitingCalls
 from seqsync.torch._models.turns.in_call.short.limits import Limits
 from seqsync.torch._models.turns.in_call.short.planner import Planner
 
@@ -93,6 +94,7 @@ class WatchedModel:
         self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
         self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`
         self.local_gradients = LocalGradients(self.weights, run.report)
+        self.awaiting = AwaitingCalls()  # that have run whole
         self.others_are_in_backward = False  # and wait for that of this rank
         self._other_weights = WeakIdKeyDictionary()  # that its turns have trained
         self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients
@@ -217,7 +219,9 @@ class WatchedModel:
         if self.holds.are_slow():
             self._report_replay(f"the code after the call at {self.line} outlasts a forward pass")
             return True
-        return self._has_waited or self._had_waited
+        # The backward pass of such a call would need all ranks, and gives no notice in time.
+        is_awaited = any(x.awaiting and x.communicates for x in models())
+        return self._has_waited or self._had_waited or is_awaited
 
     def note_wait(self, cause: str) -> None:
         self._has_waited = True

@@ -15,6 +15,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from seqsync.torch._models.separate.packing import Packed
@@ -89,6 +90,10 @@ class WholePasses(Passes):
     def _call(self, inputs: dict[str, Any], pickled_bytes: int) -> object:
         with head.deferring(self._heads):
             return self._request.method(inputs)
+
+    def _divider(self, leaves: list[Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
+        """A backward method may add a gradient of its own, as for the auxiliary loss of experts."""
+        return super()._divider(leaves) if self.is_own else lambda _, grad: torch.zeros_like(grad)
 
     def _share(self, grads: Grads, graph: Graph, rest: object) -> tuple[Grads, Any]:
         """The zeros must take the same paths as the owner's gradients, for the same collectives."""

@@ -43,6 +43,7 @@ class Planner:
         self._runtime = runtime
         self._in_step = in_step
         ranks = runtime.everyone if in_step else runtime.group
+        runtime.group.transport.serves(runtime.device)  # which measures the links between GPUs
         rates = runtime.jobs.current.rates(runtime.group, runtime.settings.speeds, runtime.device)
         weight_bytes = _bytes_of_pass(runtime.settings.module) if in_step else 0
         # Each rank asks its own daemon, and all must get the same answer.

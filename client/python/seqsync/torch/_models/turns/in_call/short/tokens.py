@@ -17,6 +17,7 @@ from torch import Tensor
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.unsplit_call import has_long_input
+from seqsync.torch._sharded.call import MIN_TOKENS
 
 _PROPORTIONAL = 1.1  # the most that tokens per element may vary, as strides and padding round
 _LARGE_PICKLE = 1 << 16  # bytes, which may then be the frames of a clip
@@ -54,11 +55,15 @@ class _Seen:
 
     least_ratio: float  # of tokens to elements
     most_ratio: float
-    elements: int | None  # unless they have varied
+    least_elements: int
+    most_elements: int
 
     @property
     def is_proportional(self) -> bool:
         return self.most_ratio <= _PROPORTIONAL * self.least_ratio
+
+    def has_always_had(self, size: InputSize) -> bool:
+        return self.least_elements == self.most_elements == size.elements
 
 
 class TokenCounts:
@@ -67,18 +72,40 @@ class TokenCounts:
     def __init__(self) -> None:
         self._seen: dict[str, _Seen] = {}
         self._joined = 0  # tokens that attention adds, such as a prompt's beside an image
+        self._ranks: int | None = None  # if its parts attend to different tokens
 
-    def add(self, sizes: Sizes, tokens: int, attended: int) -> None:
-        """Notes a call whose split began with so many `tokens`, and whose attention had so many."""
-        self._joined = max(self._joined, attended - tokens)
+    def add(self, sizes: Sizes, tokens: int, attended: set[int], ranks: int) -> None:
+        """Notes a call whose split began with so many `tokens`, and those of its attention."""
+        longest = max(attended, default=0)
+        if not tokens and longest <= ranks:  # it has split nothing
+            return
+        tokens = tokens or longest
+        self._joined = max(self._joined, longest - tokens)
+        if len(attended) > 1:
+            self._ranks = ranks
         for name, size in sizes.items():
-            ratio = tokens / size.elements if tokens else math.inf
+            ratio = tokens / size.elements
             if seen := self._seen.get(name):
                 seen.least_ratio = min(seen.least_ratio, ratio)
                 seen.most_ratio = max(seen.most_ratio, ratio)
-                seen.elements = size.elements if size.elements == seen.elements else None
+                seen.least_elements = min(seen.least_elements, size.elements)
+                seen.most_elements = max(seen.most_elements, size.elements)
             elif len(self._seen) < _INPUTS_KEPT:
-                self._seen[name] = _Seen(ratio, ratio, size.elements)
+                self._seen[name] = _Seen(ratio, ratio, size.elements, size.elements)
+
+    def fit_in_each_part(self, sizes: Sizes) -> bool:
+        """The text of a vision-language model may have fewer tokens, and still need more memory.
+
+        So in such a model, each input that varies must be at most a share of its largest.
+        """
+        if self._ranks is None:
+            return True
+        for name, size in sizes.items():
+            seen = self._seen.get(name)
+            if seen and size.rows >= MIN_TOKENS and not seen.has_always_had(size):
+                if size.elements * self._ranks > seen.most_elements:
+                    return False
+        return True
 
     def predict(self, sizes: Sizes) -> float:
         """Returns the most tokens that a call may have, or infinity."""
@@ -86,7 +113,7 @@ class TokenCounts:
             return max(size.most_tokens for size in sizes.values())
         known = {name: self._seen[name] for name in sizes if name in self._seen}
         with_tokens = [name for name, seen in known.items() if seen.is_proportional]
-        with_tokens = with_tokens or [x for x in known if known[x].elements != sizes[x].elements]
+        with_tokens = with_tokens or [x for x in known if not known[x].has_always_had(sizes[x])]
         if not with_tokens:
             return math.inf
         tokens = max(known[name].most_ratio * sizes[name].elements for name in with_tokens)

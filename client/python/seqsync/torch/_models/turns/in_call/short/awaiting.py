@@ -1,0 +1,32 @@
+"""Counts the whole calls that await their backward pass. seqsync has no node in their graphs."""
+
+from __future__ import annotations
+
+import weakref
+
+from seqsync.torch._core.structure import tensors_of
+
+
+class _Call:
+    """Its graph keeps it alive."""
+
+    def __init__(self, calls: weakref.WeakSet[_Call]) -> None:
+        self._calls = calls
+        calls.add(self)
+
+    def begin_backward(self, _: object) -> None:
+        self._calls.discard(self)
+
+
+class AwaitingCalls:
+    def __init__(self) -> None:
+        self._calls: weakref.WeakSet[_Call] = weakref.WeakSet()
+
+    def __len__(self) -> int:
+        return len(self._calls)
+
+    def add(self, result: object) -> None:
+        call = _Call(self._calls)
+        for x in tensors_of([result]).values():
+            if x.grad_fn is not None:
+                x.grad_fn.register_prehook(call.begin_backward)
