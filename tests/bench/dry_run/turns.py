@@ -77,6 +77,11 @@ def equal(tokens, count=GROUP):
     return [(1, [[[tokens]]] * count)]
 
 
+def after_first(steps):
+    """Adds a step that does not count. seqsync takes cuDNN only for shapes that have repeated."""
+    return [(0, steps[0][1]), *steps]
+
+
 def jobs():
     """Returns the model, the longest batch and the rows of each."""
     short = "batches of 8k after one of 128k"
@@ -85,7 +90,7 @@ def jobs():
     on_one_node = [
         Row(f"Llama 8B, {short}", 1.02, equal(8 * K), has_plans=False),
         Row("Llama 8B, an epoch of documents", 0.7, documents),
-        Row("Llama 8B, equal batches of 32k", 1.15, equal(32 * K), has_plans=False),
+        Row("Llama 8B, equal batches of 32k", 1.15, after_first(equal(32 * K)), has_plans=False),
         Row("Llama 8B, equal batches of 128k", 1.05, equal(128 * K), has_plans=False),
     ]
     on_two = [Row(f"Llama 8B, {short}, two nodes", 1.02, equal(8 * K, 16), has_plans=False)]

@@ -52,9 +52,13 @@ class Parameters:
                 self.upstream.append(parameter)
         owners.claim(unclaimed)
 
+    @staticmethod
+    def is_due(number: int) -> bool:
+        return number % _CHECK_INTERVAL == 0
+
     def compare(self, number: int, parameters: Mapping[str, Tensor], group: Group) -> None:
         """Compares the ranks' parameters, if that is due at the step with `number`. Collective."""
-        if number % _CHECK_INTERVAL != 0:
+        if not self.is_due(number):
             return
         is_own_group = group is self._jobs.group
         drift = self._drift_in_group if is_own_group else self._drift_between_groups

@@ -153,11 +153,11 @@ class Runtime:
         gradients.queued &= compat.in_backward()  # a backward pass that raised leaves it set
         self.jobs.reopen_if_closed()
 
-        parameters = self.parameters.by_name()
+        is_further_turn = self.weights.are_compared and not self.parameters.is_due(self.step_count)
+        parameters = {} if is_further_turn else self.parameters.by_name()
         values = compared()
-        if (
-            self.jobs.subgroup or self.in_split_call or self.is_decoding
-        ):  # which began with the weights
+        # These began with the weights.
+        if self.jobs.subgroup or self.in_split_call or self.is_decoding or is_further_turn:
             differing = set(self.group.compare(**values)) if values else set()
         else:
             differing = self._follow_weights(parameters, is_shared, values)
@@ -167,7 +167,7 @@ class Runtime:
         self.jobs.is_training = torch.is_grad_enabled()
         gradients.after_call |= not compat.in_backward()
         # A head may be trained on outputs without gradients.
-        if self.jobs.is_training or self.parameters.samples_differ:
+        if (self.jobs.is_training or self.parameters.samples_differ) and not is_further_turn:
             self.backward.track(list(parameters.values()))
         if self.min_ranks and self.jobs.has_stale_buckets:
             raise UnsupportedError(

@@ -74,6 +74,7 @@ class Weights:
     def __init__(self) -> None:
         self.shapes: dict[str, tuple[int, ...]] = {}
         self.unused: set[int] = set()  # the ids of those that the running call cannot reach
+        self.are_compared = False  # by an earlier turn of the running call, and unchanged since
         self._stamps: dict[str, _Stamp] = {}  # of the frozen ones, when the ranks last agreed
         self._accepted: list[int] = []  # digests that have differed only by rounding
 

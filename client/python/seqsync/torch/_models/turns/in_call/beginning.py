@@ -265,7 +265,7 @@ def _plan(model: WatchedModel, module: nn.Module, offers: Sequence[_Offer]) -> T
     fits_whole = [bool(x.fits_whole) for x in offers]
     # A module's first turns may show an obstacle. Experts would count the tokens of a rank that
     # only goes along. So either all these calls get a turn, or none.
-    if module not in model.changing or experts.layers_of(module):
+    if module not in model.changing or (model.gathers and experts.layers_of(module)):
         fits_whole = [all(fits_whole)] * len(offers)
         costs = [Cost()] * len(offers) if all(fits_whole) else costs
     have_turn = model.own_group(model.planner().plan(costs, fits_whole))

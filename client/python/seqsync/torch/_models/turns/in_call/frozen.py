@@ -60,6 +60,10 @@ class FrozenWeights:
         versions = [[table[name] for name in names] for table in tables]
         self._versions = list(map(versions.index, versions))
 
+    @property
+    def differ(self) -> bool:
+        return bool(self._weights)
+
     def borrow(self, owner: int) -> None:
         """Gives all ranks the weights of `owner`. Collective."""
         if not self._weights:

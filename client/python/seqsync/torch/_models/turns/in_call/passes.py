@@ -126,11 +126,18 @@ class Passes:
         assert adapter
         sizes = sizes_of(inputs, pickled_bytes)
         earlier = weakref.ref(adapter.latest) if adapter.latest else lambda: None
-        with patched(running, "needs_padding", request.needs_padding):
-            with patched(running, "has_owner", True):
-                value = request.method(inputs)
-        if request.limits and adapter.latest and adapter.latest is not earlier():
-            request.limits.add(sizes, adapter.latest, request.position, not request.needs_padding)
+        with (
+            patched(running, "needs_padding", request.needs_padding),
+            patched(running, "has_owner", True),
+            patched(self._runtime.weights, "are_compared", request.has_compared_weights),
+        ):
+            value = request.method(inputs)
+        call = adapter.latest
+        if call is None or call is earlier():
+            return value
+        request.has_compared_weights = not request.frozen.differ
+        if request.limits:
+            request.limits.add(sizes, call, request.position, not request.needs_padding)
         return value
 
     def _forward(self) -> ForwardResult:

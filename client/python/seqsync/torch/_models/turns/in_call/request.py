@@ -99,6 +99,7 @@ class Request:
         self.has_gradients = torch.is_grad_enabled()
         self.needs_padding = True  # unless the script is known to read only the loss
         self.limits: Limits | None = None  # which learn the tokens of its turns
+        self.has_compared_weights = False  # in a turn; `state.weights` notices later changes
         self.position = 0  # see `Limits`
         self.device = runtime.device
         self.stream_device = streams.device_of(self.device)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import functools
 import itertools
 import weakref
 from collections.abc import Sequence
@@ -122,10 +123,10 @@ class WatchedModel:
         """Whether its passes have collectives of all ranks, which all must then run in step."""
         return self.reducer.communicates or self.gathers
 
-    @property
+    @functools.cached_property
     def gathers(self) -> bool:
-        """Whether its forward pass has such collectives."""
-        return bool(experts.layers_of(self.module)) or owners.has_sharded_weights(self.module)
+        """Whether its forward pass has such collectives. Each call looks again."""
+        return owners.has_sharded_weights(self.module) or bool(experts.layers_of(self.module))
 
     @property
     def has_several_groups(self) -> bool:
@@ -162,6 +163,7 @@ class WatchedModel:
         if self.adapter is None:
             self._start()
         assert self.adapter
+        vars(self).pop("gathers", None)
         self.adapter.is_in_zero |= self.reducer.communicates
         was_in_step, self._in_step = self._in_step, self.communicates
         # Whatever first needs the other ranks must not interrupt a layer that gathers its weights.
