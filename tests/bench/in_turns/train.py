@@ -95,4 +95,5 @@ result = {"change": whole_weights() - start, "ends": ends}
 result["activations"] = accelerator.gather(torch.tensor([Saved.peak])).max().item()
 if accelerator.is_main_process:
     torch.save(result, args.result)
+accelerator.wait_for_everyone()  # a rank that exits right after a gather may abort in Gloo
 accelerator.end_training()
