@@ -60,7 +60,7 @@ def mixed(rounds):
 
 def equal(rounds):
     ratios = times(rounds, "--steps", 6, "--frames", 13)
-    yield row("time on 2 ranks, equal clips", ratios, "ratio", 1 / 0.9)
+    yield row("time on 2 ranks, equal clips", ratios, "ratio", 1.11)
 
 
 def short(rounds):
