@@ -567,6 +567,20 @@ def lora_on_the_head(job):
     job.train(model, loss_of, steps=2)
 
 
+def hidden_states(job):
+    """transformers collects them in hooks, which the first such call adds."""
+    model = job.wrap(llama)
+
+    def loss_of(x, step):
+        ids = (x[..., 0] * 1000).long() % 1024
+        output = model(ids, labels=ids, output_hidden_states=step > 0)
+        states = output.hidden_states or ()
+        job.log.append(len(states))
+        return output.loss + sum(y.square().mean() for y in states)
+
+    job.train(model, loss_of)
+
+
 def loss_on_padded_positions(job):
     model = job.wrap(llama)
 
@@ -631,7 +645,7 @@ FOR_DDP = (
     *(backbone_called_directly, all_skip_but_step, unused_weights, static_graph),
     *(communication_hook, joining, barrier_and_new_group, modes_of_the_script),
     *(teacher_and_average, static_graph_set_later, more_calls_on_one_rank),
-    *(checkpoint_of_the_model, loss_on_padded_positions, default_dtype_of_the_call),
+    *(checkpoint_of_the_model, hidden_states, loss_on_padded_positions, default_dtype_of_the_call),
     lora_on_the_head,
 )
 FOR_FSDP = (

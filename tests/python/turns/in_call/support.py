@@ -40,8 +40,8 @@ class Block(nn.Module):
         q, k, v = self.qkv(x).unflatten(-1, (3, 2, -1)).permute(2, 0, 3, 1, 4)
         y = F.scaled_dot_product_attention(q, k, v, dropout_p=self.attention_dropout)
         y = self.out(y.transpose(1, 2).flatten(2)).tanh()
-        count("tokens", y.shape[1])
-        count("own tokens", seqsync.torch.local_part(y).shape[1])
+        count("tokens", y.shape[:2].numel())
+        count("own tokens", seqsync.torch.local_part(y).shape[:2].numel())
         return x + self.strength * F.dropout(y, 0.1, self.training)
 
 

@@ -386,6 +386,10 @@ def schema_of(operator: Any) -> Any:
     return operator._schema if isinstance(operator, torch._ops.OpOverload) else None
 
 
+# These read `.grad` of each weight, to make a fake one.
+COMPILER_MODULES = "torch._dynamo", "torch._subclasses"
+
+
 def hooks_of(x: nn.Module | Tensor) -> list[Any]:
     names = "_forward_hooks _forward_pre_hooks _backward_hooks _backward_pre_hooks"
     names = "_backward_hooks _post_accumulate_grad_hooks" if isinstance(x, Tensor) else names

@@ -30,6 +30,7 @@ from seqsync.torch._models.family import Hints
 from seqsync.torch._models.transformers import script_code
 from seqsync.torch._models.transformers.mask import likely_flags
 from seqsync.torch._models.wrap import Wrapping
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import NeedsPadding, SplitCall, running
 from seqsync.torch._sharded.tensor import (
     Origin,
@@ -88,6 +89,8 @@ def run(
         return (yield from forward(treatment))
     snapshot = _Snapshot(model, inputs)
     flops = call.flops.copy()
+    logged = operand_log.active.log.entries if operand_log.active.log else []
+    earlier_operators = len(logged)
     try:
         outputs = yield from forward(treatment)
         caller_may_read = treatment is Treatment.SKIP_ALL and not hints.labels
@@ -99,6 +102,7 @@ def run(
     _histories[model].readers.add(_kind_of_call(model, inputs))
     snapshot.restore()
     call.flops = flops
+    del logged[earlier_operators:]  # a repeat of the call will need no restart
     return (yield from forward(Treatment.READ))
 
 

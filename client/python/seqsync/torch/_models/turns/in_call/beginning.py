@@ -201,6 +201,7 @@ def _agree(
     saved.needs_padding = not (step and step.reads_only_loss)
     saved.limits = limits
     saved.position = position
+    saved.runs_whole = runtime.group.rank in plan.whole
     for p in saved.trainable():
         model.add_weight(p)
     is_relayed = not any(x.expects_wait for x in offers)

@@ -169,7 +169,8 @@ class Passes:
         tensors, results.tensors = results.tensors, []
         common = [x for i, x in enumerate(tensors) if i not in results.only_on_owner]
         log.add_outputs(type(request.module).__name__, common, self._model.line)
-        if self.is_own and self._first is None:
+        # A whole pass logs no operators, so its owner goes by the turns.
+        if (self.is_own or request.runs_whole) and self._first is None:
             self._note_unused_weights(log)
         self._model.has_tensor_hooks |= log.has_tensor_hooks
         self._unchecked = Operands(log, device)

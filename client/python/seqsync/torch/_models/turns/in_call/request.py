@@ -100,6 +100,7 @@ class Request:
         self.needs_padding = True  # unless the script is known to read only the loss
         self.limits: Limits | None = None  # which learn the tokens of its turns
         self.has_compared_weights = False  # in a turn; `state.weights` notices later changes
+        self.runs_whole = False  # on this rank, beside the turns of others
         self.position = 0  # see `Limits`
         self.device = runtime.device
         self.stream_device = streams.device_of(self.device)

@@ -35,6 +35,9 @@ from seqsync.torch._transport.group import Group
 _COPIED_ELEMENTS = 1 << 16  # larger tensors are constants, unless the first call changes them
 _COPIED_WEIGHT_BYTES = 1 << 31  # the first call may change the weights of a model up to this size
 
+# These attributes stay with the hooks that they stand for. transformers would add its own again.
+_LASTING = "_seqsync", "_output_capturing_hooks_installed"
+
 View = dict[str, Any]  # contents, by path; where it has none, those at the call count
 Edits = dict[str, Edit]
 
@@ -241,7 +244,7 @@ class SavedState:
             lasting = {
                 key: x
                 for key, x in edit.items()
-                if str(key).startswith("_seqsync")
+                if str(key).startswith(_LASTING)
                 or _is_own_work(x)
                 or _is_own_work(start.get(key))
             }

@@ -44,7 +44,7 @@ def _is_from_script(trusts_frameworks: bool = True) -> bool:
     module_name = str(sys._getframe(3).f_globals.get("__name__"))
     if trusts_frameworks and module_name.startswith(collectives.OF_FRAMEWORKS):
         return False
-    return not module_name.startswith("seqsync.")
+    return not module_name.startswith(("seqsync.", *compat.COMPILER_MODULES))
 
 
 # Gradients
