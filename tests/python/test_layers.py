@@ -51,6 +51,7 @@ FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.
 FOREIGN = {
+    "torch._models.turns.in_call.short.limits": "_attn_implementation",
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
     "_global_forward_pre_hooks _join_config _post_forward "
     "_engine_run_backward _has_any_global_hook _gradient_checkpointing_func",

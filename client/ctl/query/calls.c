@@ -5,8 +5,11 @@
 #include "client/ctl/query/hidden.h"
 
 static const struct table_column columns[] = {
-    {"CALL OF", TABLE_RIGHT},  {"RUNS ON", TABLE_RIGHT}, {"PREDICTED", TABLE_RIGHT},
-    {"IF WHOLE", TABLE_RIGHT}, {"RUNS", 0},
+    {"CALL OF", TABLE_RIGHT},
+    {"RUNS ON", TABLE_RIGHT},
+    {"PREDICTED", TABLE_RIGHT},
+    {"IF WHOLE", TABLE_RIGHT},
+    {"RUNS", 0},
 };
 
 json_t *calls_json(const Seqsync__Admin__Shards *shards)

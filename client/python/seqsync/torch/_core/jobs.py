@@ -158,6 +158,10 @@ class Jobs:
         group = self.group  # all ranks open the jobs of both at the same point
         return self.world.group if self.world else group
 
+    def job_of(self, ranks: Group) -> Job:
+        """Returns the present job of `group` or of `everyone`."""
+        return self.world.job if self.world and ranks is self.world.group else self.current
+
     @property
     def gradients(self) -> Gradients:
         """The gradients whose buckets the jobs carry."""

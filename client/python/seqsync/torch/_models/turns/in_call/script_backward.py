@@ -49,15 +49,11 @@ def _run(
 ) -> Any:
     """`args` has `allow_unused` for `torch.autograd.grad`."""
     run = functools.partial(engine, roots, grads, retains_graph, creates_graph)
-    if holding.calls.is_busy or process.turn or compat.in_backward():
-        return run(inputs, *args, **kwargs)
     models = watched.models()
-    if any(x.reducer.is_averaging for x in models):  # in a backward pass of its own
-        return run(inputs, *args, **kwargs)
-    due = [x for x in models if x.reducer.is_due]
-    if not (due or relay.alive or any(x.others_are_in_backward for x in models)):
+    if not _concerns_turns(models):
         return run(inputs, *args, **kwargs)
 
+    due = [x for x in models if x.reducer.is_due]
     nodes = gradients.nodes_of(roots)
     leaves = gradients.leaves_of(nodes)
     calls = [call for node in nodes if (call := getattr(node, "call_in_turns", None))]
@@ -80,6 +76,15 @@ def _run(
             call.wish = None
     _finish(calls, models, due)
     return result
+
+
+def _concerns_turns(models: list[WatchedModel]) -> bool:
+    """Returns False for a pass of seqsync's own, and for one that cannot reach a watched call."""
+    if holding.calls.is_busy or process.turn or compat.in_backward():
+        return False
+    if any(x.reducer.is_averaging for x in models):
+        return False
+    return bool(relay.alive) or any(x.reducer.is_due or x.others_are_in_backward for x in models)
 
 
 def _check(calls: list[CallInTurns], inputs: Sequence[Any], wish: Wish) -> None:

@@ -244,9 +244,7 @@ class SavedState:
             lasting = {
                 key: x
                 for key, x in edit.items()
-                if str(key).startswith(_LASTING)
-                or _is_own_work(x)
-                or _is_own_work(start.get(key))
+                if str(key).startswith(_LASTING) or _is_own_work(x) or _is_own_work(start.get(key))
             }
         for view in views:
             view.setdefault(path, self._saved[path].copy())

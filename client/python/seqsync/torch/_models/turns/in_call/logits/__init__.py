@@ -69,7 +69,7 @@ def parts_of(x: Tensor) -> tuple[list[Transform], list[Tensor]] | None:
             ]
         if not (isinstance(term, RowWise) and term.is_pointwise and len(term.parents) == 1):
             break
-        steps.insert(0, term.function)
+        steps.insert(0, term.on_rows)
         (term,) = term.parents
     return None
 

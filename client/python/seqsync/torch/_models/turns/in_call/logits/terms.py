@@ -149,11 +149,11 @@ class RowWise(Term):
         is_pointwise: bool = False,
     ) -> None:
         super().__init__(axis, parents)
-        self.function = function
+        self.on_rows = function
         self.is_pointwise = is_pointwise
 
     def rows(self, index: Tensor, block: RowBlock) -> Tensor:
-        return self.function(*(block.rows(parent, index) for parent in self.parents))
+        return self.on_rows(*(block.rows(parent, index) for parent in self.parents))
 
 
 class Selection(Term):

@@ -12,7 +12,6 @@ from seqsync.errors import warn
 from seqsync.torch._core import owners
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._models.separate.cost import AssumedTransformer, Cost, cost_of
-from seqsync.torch._transport.job import Job
 
 # What a turn adds on the host to a split call: in all, and for a counted operator in all passes.
 _TURN_NS = 10_000_000
@@ -41,28 +40,25 @@ class Planner:
 
     def __init__(self, runtime: Runtime, in_step: bool) -> None:
         self._runtime = runtime
-        self._in_step = in_step
-        ranks = runtime.everyone if in_step else runtime.group
+        self._ranks = ranks = runtime.everyone if in_step else runtime.group
         runtime.group.transport.serves(runtime.device)  # which measures the links between GPUs
         rates = runtime.jobs.current.rates(runtime.group, runtime.settings.speeds, runtime.device)
         weight_bytes = _bytes_of_pass(runtime.settings.module) if in_step else 0
         # Each rank asks its own daemon, and all must get the same answer.
-        rows = ranks.numbers(self._job.plans_turns(), weight_bytes, *map(int, rates))
+        rows = ranks.numbers(
+            runtime.jobs.job_of(ranks).plans_turns(), weight_bytes, *map(int, rates)
+        )
         self._is_supported, self._weight_bytes, *self._rates = map(min, zip(*rows, strict=True))
         if not self._is_supported:
             warn("short batches get a turn too, since a seqsyncd is too old to plan; upgrade it")
-
-    @property
-    def _job(self) -> Job:
-        jobs = self._runtime.jobs
-        return jobs.world.job if self._in_step and jobs.world else jobs.current
 
     def plan(self, costs: Sequence[Cost], fits_whole: Sequence[bool]) -> list[bool]:
         """Returns whether each call gets a turn. All ranks pass the same arguments."""
         if not self._is_supported:
             return [True] * len(costs)
         size = self._runtime.group.size
-        calls = self._job.plan_turns(costs, self._rates, size, fits_whole, self._weight_bytes)
+        job = self._runtime.jobs.job_of(self._ranks)
+        calls = job.plan_turns(costs, self._rates, size, fits_whole, self._weight_bytes)
         return [len(call.ranks) > 1 for call in calls]
 
 
