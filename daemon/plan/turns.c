@@ -13,6 +13,11 @@ struct entry {
     double turn;  /* seconds on its group */
 };
 
+static double longer(double a, double b)
+{
+    return a > b ? a : b;
+}
+
 static int entry_compare(const void *left, const void *right)
 {
     const struct entry *a = left;
@@ -53,8 +58,8 @@ static struct entry slowest_at(const struct turns_input *input, const struct ent
 
     for (uint32_t at = position; at < input->calls.rank_count; at += input->group_size) {
         slowest.fits_whole &= entries[at].fits_whole;
-        slowest.whole = fmax(slowest.whole, entries[at].whole);
-        slowest.turn = fmax(slowest.turn, entries[at].turn);
+        slowest.whole = longer(slowest.whole, entries[at].whole);
+        slowest.turn = longer(slowest.turn, entries[at].turn);
     }
     return slowest;
 }
@@ -71,8 +76,8 @@ static void steps_fill(const struct turns_input *input, const struct entry *entr
     for (uint32_t turns = 0; turns < input->group_size; turns++) {
         const struct entry next = slowest_at(input, entries, turns);
 
-        steps[turns] = next.fits_whole ? earlier + fmax(next.whole, least_pass) : HUGE_VAL;
-        earlier += fmax(next.turn, least_pass);
+        steps[turns] = next.fits_whole ? earlier + longer(next.whole, least_pass) : HUGE_VAL;
+        earlier += longer(next.turn, least_pass);
     }
     steps[input->group_size] = earlier;
 }
@@ -83,7 +88,7 @@ static uint32_t turns_choose(const double *steps, uint32_t most)
     uint32_t turns = 0;
 
     for (uint32_t count = 0; count <= most; count++) {
-        best = fmin(best, steps[count]);
+        best = steps[count] < best ? steps[count] : best;
     }
     if (best > CALLS_STEP_SHARE * steps[0]) {
         return 0;
