@@ -449,10 +449,26 @@ def script_backward(run: Function) -> None:
     vars(autograd)["_engine_run_backward"] = _around(autograd._engine_run_backward, run)
 
 
-def before_optimizer_step(notice: Callable[[object], None]) -> None:
-    """Calls `notice` with each optimizer that steps, since the script passes none to seqsync."""
-    register = sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook
-    register(lambda optimizer, *_: notice(optimizer))
+def before_optimizer_step(notice: Callable[[object], None], after_closure: bool = False) -> None:
+    """Calls `notice` with each optimizer that steps, since the script passes none to seqsync.
+
+    With `after_closure`, it follows a step's closure, in which Lightning runs its last batch.
+    """
+
+    def hook(optimizer: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
+        closure = kwargs.get("closure")
+        if not (after_closure and closure):
+            notice(optimizer)
+            return None
+
+        def closure_and_notice(*closure_args: object, **closure_kwargs: object) -> object:
+            loss = closure(*closure_args, **closure_kwargs)
+            notice(optimizer)
+            return loss
+
+        return args, kwargs | {"closure": closure_and_notice}
+
+    sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(hook)
 
 
 def after_optimizer_step(notice: Callable[[], None]) -> None:

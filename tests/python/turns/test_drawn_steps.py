@@ -181,7 +181,9 @@ def drawn(framework, seeds, folder):
 
 
 def _compare(cases):
-    _, runs = compare(2, cases)
+    lines, runs = compare(2, cases)
+    if cases[0][0] != "Trainer":  # Lightning runs its last batch inside the optimizer's step
+        assert not any("sums the gradients" in line for line in lines)
     for split, _, _ in runs:  # some calls of each run are whole
         assert split["own tokens"] < 0.8 * split["tokens"]
 

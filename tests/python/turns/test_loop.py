@@ -228,7 +228,7 @@ def _with_collective():
             dist.all_reduce(loss.detach().clone())
             loss.backward()
     (text,) = (str(x.message) for x in caught if x.category is seqsync.SeqsyncWarning)
-    assert f"the collective at {__file__}:" in text
+    assert f"the all_reduce at {__file__}:" in text
 
 
 def test_a_collective_inside_the_loop_gets_a_warning_with_its_line(launch):

@@ -183,8 +183,9 @@ class Rotation:
 def _warn_of_collective() -> None:
     is_in_body = process.turn and process.turn.module is None and not compat.in_backward()
     if is_in_body and (line := collectives.line_of_script()):
+        name = collectives.name_for_script()
         warn(
-            f"inside seqsync.torch.turns, the collective at {line} gets the same batch from all "
+            f"inside seqsync.torch.turns, {name} at {line} gets the same batch from all "
             "ranks of a group. If the loss depends on it, the weights are not those of the run "
             "without turns: move it before the loop, or use SEQSYNC_SPLIT in place of the loop. If "
             "it only feeds a log, a sum over the turns is too large",

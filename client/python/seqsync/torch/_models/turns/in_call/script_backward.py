@@ -27,7 +27,7 @@ from seqsync.torch._models.turns.in_call.watched import WatchedModel
 @functools.cache
 def install() -> None:
     _patches.script_backward(compat.uncompiled(_run, recursive=False))
-    _patches.before_optimizer_step(_before_step)
+    _patches.before_optimizer_step(_before_step, after_closure=True)
     _patches.ddp_arming(torch.distributed.Reducer, _takes_over_arming)  # type: ignore[attr-defined]
 
 
