@@ -26,7 +26,7 @@ _EXIT_COMMIT_SECONDS = 2
 _ALL_RAISE_MS = 5000  # for the other ranks of an elastic job to raise too
 # The message of an exception that has ended a job. See Session._leave().
 _REMOTE = r"rank \d+: (\w+)"
-# With one, torchrun names a run that the user has not. Nobody wants to type it into seqctl.
+# torchrun's default name for a run, which is too long to type into seqctl.
 _UUID = re.compile(rb"\b([0-9a-f]{8})(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b")
 
 after_exit: list[Callable[[], None]] = []  # run at exit, once all sessions have left

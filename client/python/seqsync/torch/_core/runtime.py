@@ -156,7 +156,7 @@ class Runtime:
         is_further_turn = self.weights.are_compared and not self.parameters.is_due(self.step_count)
         parameters = {} if is_further_turn else self.parameters.by_name()
         values = compared()
-        # These began with the weights.
+        # In these cases, the running call has already compared the weights.
         if self.jobs.subgroup or self.in_split_call or self.is_decoding or is_further_turn:
             differing = set(self.group.compare(**values)) if values else set()
         else:

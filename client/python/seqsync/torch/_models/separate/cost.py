@@ -87,9 +87,8 @@ class CostModel:
 
     def __init__(self) -> None:
         self._calls: dict[Hashable, _Counted] = {}  # by bin, the oldest first
-        self._assumed: dict[
-            str, AssumedTransformer
-        ] = {}  # by key, where whole calls cannot be counted
+        # By key, where whole calls cannot be counted.
+        self._assumed: dict[str, AssumedTransformer] = {}
 
     def predict(self, inputs: Inputs, module: nn.Module) -> Cost:
         """Returns the cost of a call, with its backward pass if gradients are enabled."""

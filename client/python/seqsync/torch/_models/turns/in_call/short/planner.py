@@ -40,7 +40,8 @@ class Planner:
 
     def __init__(self, runtime: Runtime, in_step: bool) -> None:
         self._runtime = runtime
-        self._ranks = ranks = runtime.everyone if in_step else runtime.group
+        ranks = runtime.everyone if in_step else runtime.group
+        self._ranks = ranks
         runtime.group.transport.serves(runtime.device)  # which measures the links between GPUs
         rates = runtime.jobs.current.rates(runtime.group, runtime.settings.speeds, runtime.device)
         weight_bytes = _bytes_of_pass(runtime.settings.module) if in_step else 0
