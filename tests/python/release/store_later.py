@@ -46,6 +46,7 @@ def separate():
 JOBS = {
     "5f1cce2": (llama, bloom, plain, mmdit),
     "022cc5ab": (llama, bloom, plain, mmdit, checkpointed, separate),
+    "a165be47": (llama, bloom, plain, mmdit, checkpointed, separate),
 }
 
 

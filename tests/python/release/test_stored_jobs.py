@@ -37,9 +37,15 @@ JOBS = [
     *(("a3e76d3", name) for name in ("llama", "bloom", "wan", "mmdit", "explicit")),
     *(("5f1cce2", name) for name in ("llama", "bloom", "plain", "mmdit")),
     *(("022cc5ab", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
+    *(("a165be47", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
 ]
 # For each release, the file that says how its jobs went on.
-CONTINUED = {"a3e76d3": "continued.pt", "5f1cce2": "5f1cce2.pt", "022cc5ab": "022cc5ab.pt"}
+CONTINUED = {
+    "a3e76d3": "continued.pt",
+    "5f1cce2": "5f1cce2.pt",
+    "022cc5ab": "022cc5ab.pt",
+    "a165be47": "a165be47.pt",
+}
 
 
 def numbers(name):
@@ -114,18 +120,19 @@ def test_a_pickled_job_goes_on(ranks, release, name):
     assert_split(ranks(go_on, release, name))
 
 
-def go_on_with_separate_batches():
-    job = unpickled("022cc5ab", "separate")
-    expected = numbers("022cc5ab.pt")["separate"]
+def go_on_with_separate_batches(release):
+    job = unpickled(release, "separate")
+    expected = numbers(CONTINUED[release])["separate"]
     losses = train(job, expected["batches"])
     assert_close(parameters(job["model"]), expected["parameters"])
     if seqsync.torch.rank() == 0:  # each rank has its own loss, and this one has stored it
         assert_close(torch.tensor(losses), torch.tensor(expected["losses"]))
 
 
-def test_a_pickled_job_with_separate_batches_goes_on(ranks):
-    skip_with_older_libraries("022cc5ab")
-    ranks(go_on_with_separate_batches)
+@pytest.mark.parametrize("release", ["022cc5ab", "a165be47"])
+def test_a_pickled_job_with_separate_batches_goes_on(ranks, release):
+    skip_with_older_libraries(release)
+    ranks(go_on_with_separate_batches, release)
 
 
 def resume():
