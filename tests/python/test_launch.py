@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from launch_support import SEQCTL, TORCHRUN, finish, line, network, until
 
+from seqsync._launching.rendezvous import _join_timeout
 from seqsync._library import NATIVE
-from seqsync._rendezvous import _join_timeout
 
 
 @pytest.fixture
@@ -158,7 +158,7 @@ def test_nothing_is_left_after_sigkill_of_workers(place, victims):
         assert rank in victims or f"rank {victims[0]} on node" in process.stderr.read().decode()
 
 
-@pytest.mark.parametrize("name", ["seqsyncd", "_supervisor.py"])
+@pytest.mark.parametrize("name", ["seqsyncd", "_launching/supervisor.py"])
 def test_nothing_is_left_after_sigkill_of_the_daemon_or_its_supervisor(place, name):
     run = place.python(HOLD)
     line(run)

@@ -14,7 +14,7 @@ SOURCES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts): path.read_text()
     for path in ROOT.rglob("*.py")
 }
-SESSION = "_session _launch _progress _waits"
+SESSION = "_session _launching.launch _launching.progress _waits"
 LAYERS = "torch._plan torch._transport torch._kernels torch._core"
 EVERYWHERE = "torch._internals.compat", "torch._internals.private_names"
 # What a module may import of the package besides `errors`, `_patches`, `EVERYWHERE` and its own
@@ -75,7 +75,7 @@ FOREIGN = {
     "torch._samples.attention": "_diffusers_flash_attn_3 _flash_attn_forward",
     "torch._transport.job": "_fields",
     "torch._transport.watch": "_exit",
-    "_supervisor": "_exit",
+    "_launching.supervisor": "_exit",
     "run": "_exit",
     "_waits": "_replace",
 }

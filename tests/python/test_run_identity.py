@@ -8,7 +8,7 @@ import pytest
 from launch_support import finish, line, network
 from test_run import RUN, WORKER, expect
 
-from seqsync._identity import Identity
+from seqsync._launching.identity import Identity
 
 
 @pytest.fixture

@@ -136,7 +136,7 @@ def test_a_killed_worker_fails_a_run_without_a_job(place, launcher, restarts):
 )
 def test_node_0_fails_if_work_is_lost_on_another_node(place, victim, steps):
     script = place.script(f"""
-        from seqsync._progress import Phase, Reporter
+        from seqsync._launching.progress import Phase, Reporter
         if RANK == 0:
             Reporter(RANK).report({steps}, Phase.IDLE)
             say("done")
@@ -241,7 +241,7 @@ def test_a_worker_whose_handler_raises_during_a_wait_is_restarted(place):
                 signal.alarm(1)
                 total(session)
             (HERE / "go").read_text()
-            session.progress.report(8, seqsync._progress.Phase.SAVING)
+            session.progress.report(8, seqsync._launching.progress.Phase.SAVING)
     """
     os.mkfifo(place.folder / "go")
     errors = finish(start(place, "seqsync-run", script, restarts=1))[1]
@@ -269,7 +269,7 @@ def test_a_preempted_worker_may_raise_and_may_be_the_last_to_exit(place, launche
                 total(session)
             except seqsync.Error:
                 assert session.lost
-                session.progress.report(8, seqsync._progress.Phase.SAVING)
+                session.progress.report(8, seqsync._launching.progress.Phase.SAVING)
     """
     finish(start(place, launcher, script))
 
@@ -302,7 +302,7 @@ def test_a_short_training_may_follow_a_long_one(place):
 @pytest.mark.thorough
 def test_a_node_that_returns_does_not_hide_its_lost_steps(place):
     script = place.script("""
-        from seqsync._progress import Phase, Reporter
+        from seqsync._launching.progress import Phase, Reporter
         if RANK == 0:
             Reporter(RANK).report(2, Phase.SAVING)
             sys.stdin.readline()
@@ -321,7 +321,7 @@ def test_a_node_that_returns_does_not_hide_its_lost_steps(place):
 def test_a_full_disk_does_not_end_the_training(place, launcher):
     script = """
         import resource
-        from seqsync._progress import Phase, Reporter
+        from seqsync._launching.progress import Phase, Reporter
         resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))
         reporter = Reporter(RANK)
         for step in range(3):

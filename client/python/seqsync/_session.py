@@ -15,7 +15,8 @@ import weakref
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, NamedTuple
 
-from seqsync import _c, _launch, _messages, _patches, _progress, _rendezvous, _waits
+from seqsync import _c, _messages, _patches, _waits
+from seqsync._launching import launch, progress, rendezvous
 from seqsync.errors import Error, UnsupportedError
 
 _NAME_MAX = 63
@@ -59,7 +60,7 @@ def _ranks(rank: int | None, size: int | None, defaults: _c.SessionDefaults) -> 
         raise Error(f"CONFIG: {defaults.problem.decode()}", "CONFIG")
     # A pod's index is no rank if the pod starts several processes itself.
     by_pod = "JOB_COMPLETION_INDEX" in os.environ and not {"RANK", "SEQSYNC_RANK"} & {*os.environ}
-    if (by_pod or not defaults.launched) and (dist := _launch.distributed()):
+    if (by_pod or not defaults.launched) and (dist := launch.distributed()):
         return dist.get_rank(), dist.get_world_size()
     return defaults.rank, defaults.world_size
 
@@ -78,7 +79,7 @@ def launched_ranks() -> tuple[int, int]:
 def launched_world_size() -> int | None:
     """The world size that a new session would have, if anything states it."""
     defaults = _defaults()
-    dist = _launch.distributed()
+    dist = launch.distributed()
     if _explicit or (defaults.launched and not defaults.problem):
         return _ranks(None, None, defaults)[1]
     return dist.get_world_size() if dist else None
@@ -124,7 +125,7 @@ class _Daemon(NamedTuple):
     def default_timeout_ms(self) -> int:
         """The default to ask a shared daemon for, or 0. A private daemon has it already."""
         if self.is_shared and self.timeout is None:
-            return _rendezvous.TIMEOUT * 1000
+            return rendezvous.TIMEOUT * 1000
         return 0
 
 
@@ -185,7 +186,7 @@ class Session:
         self.lost: Error | None = None
         self.remote_cause = ""  # "rank N: TypeName: message", if that exception has ended the job
         self.has_failed = False  # whether this rank has left because of an exception
-        self.progress = _progress.Reporter(launch_rank)
+        self.progress = progress.Reporter(launch_rank)
         self.refusal: str | None = None  # why no call may be made at present
         self.commit: Callable[[], None] | None = None  # ends the open step, see `finish`
         self.before_finish: weakref.WeakMethod[Callable[[], None]] | None = None
@@ -218,7 +219,7 @@ class Session:
             default_timeout_ms=daemon.default_timeout_ms,
             min_ranks=min_ranks,
         )
-        shared = functools.partial(_launch.wait_store, launch_rank, launch_size, store, False)
+        shared = functools.partial(launch.wait_store, launch_rank, launch_size, store, False)
         self.ledger = _waits.Ledger(
             name, owner, launch_rank, launch_size, self._run_name, None if min_ranks else shared
         )
@@ -251,11 +252,11 @@ class Session:
         path = defaults.socket_path
         run_name = defaults.job
         is_named = self._elastic or os.environ.get("SEQSYNC_JOB")
-        if os.environ.get("SEQSYNC_SOCKET") or _launch.is_listening(path):
+        if os.environ.get("SEQSYNC_SOCKET") or launch.is_listening(path):
             if not is_named:
                 run_name = _UUID.sub(rb"\1", run_name)
             if not self._elastic:  # A replacement of an elastic job starts alone.
-                run_name = _launch.run_name(run_name, launch_rank, launch_size, store, timeout)
+                run_name = launch.run_name(run_name, launch_rank, launch_size, store, timeout)
             return _Daemon(path, run_name, timeout, is_shared=True)
         if self._elastic and self.world_size > 1:
             raise UnsupportedError(
@@ -266,14 +267,14 @@ class Session:
             )
         if timeout is None and "SEQSYNC_TIMEOUT_MS" in os.environ:
             timeout = defaults.timeout_ms / 1000
-        path = _launch.private_daemon(launch_rank, launch_size, store, timeout)
+        path = launch.private_daemon(launch_rank, launch_size, store, timeout)
         run_name = run_name if is_named else _UUID.sub(b"run", run_name)  # it has no other run
         return _Daemon(path, run_name, timeout, is_shared=False)
 
     def _connect(self, options: _c.SessionOptions, is_shared: bool) -> None:
         """Opens the C session, which waits for the other ranks."""
         if is_shared:  # A rank that has found no daemon would never come.
-            self.ledger.check = functools.partial(_rendezvous.check_daemons, seen=[])
+            self.ledger.check = functools.partial(rendezvous.check_daemons, seen=[])
         handle = ctypes.byref(self._handle)
         self.call("session_open_interruptible", ctypes.byref(options), self._callback, None, handle)
         self.ledger.check = None
@@ -304,7 +305,7 @@ class Session:
         self.world_size = self.query("session_world_size", self)
         self._recovers = True
         run = f"{self._run_name}/{self.query('session_generation', self)}"
-        shared = functools.partial(_launch.wait_store, self.rank, self.world_size, None, True)
+        shared = functools.partial(launch.wait_store, self.rank, self.world_size, None, True)
         old = self.ledger
         old.close()
         self.ledger = _waits.Ledger(old.job, old.owner, self.rank, self.world_size, run, shared)
@@ -410,7 +411,7 @@ class Session:
         if self.lock.acquire(timeout=lock_timeout):
             try:
                 if was_open and self._is_own_fault(cause):
-                    self.progress.leave(_progress.Phase.RAISED)
+                    self.progress.leave(progress.Phase.RAISED)
                     text = None  # so the job goes on
                 _c.function("session_leave")(self._handle, text and text.encode(errors="replace"))
             finally:
@@ -542,7 +543,7 @@ def _at_exit() -> None:
         session.interrupt(cause)
     for callback in after_exit:
         callback()
-    _launch.release()
+    launch.release()
 
 
 def _report_uncaught(error: BaseException) -> None:

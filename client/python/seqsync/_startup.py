@@ -58,10 +58,10 @@ def install() -> None:
 
     @functools.cache
     def on_use() -> None:
-        from seqsync import _same_variable
+        from seqsync._launching import same_variable
 
         tree.set(Flag.USED)
-        _same_variable.check(name, {name: value.strip(), **_option_variables.values()})
+        same_variable.check(name, {name: value.strip(), **_option_variables.values()})
 
     def export(runner: Any) -> None:
         tree.set(Flag.USED)  # The ranks are not below this process, and speak for themselves.

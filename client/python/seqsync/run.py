@@ -20,12 +20,13 @@ import sys
 import time
 from typing import Any
 
-from seqsync import _launch, _progress
-from seqsync._identity import Identity
+from seqsync._launching import launch
+from seqsync._launching import progress as _progress
+from seqsync._launching.identity import Identity
+from seqsync._launching.nodes import Nodes
+from seqsync._launching.progress import Phase, Progress
+from seqsync._launching.run_options import parse
 from seqsync._library import NATIVE
-from seqsync._nodes import Nodes
-from seqsync._progress import Phase, Progress
-from seqsync._run_options import parse
 from seqsync.errors import Error
 
 _POLL_SECONDS = 0.1
@@ -352,7 +353,7 @@ def main() -> None:
         status = 1
     except KeyboardInterrupt:
         status = 128 + signal.SIGINT
-    _launch.release()
+    launch.release()
     os._exit(status)  # The thread that uses the store may be inside PyTorch.
 
 

@@ -27,7 +27,7 @@ from wrapped_tensors import Quantized
 
 import seqsync
 import seqsync.torch
-from seqsync import _launch
+from seqsync._launching import launch
 from seqsync.torch import Context, Elastic, Mask
 from seqsync.torch._elastic import loop as _elastic
 from seqsync.torch._elastic import replica
@@ -503,7 +503,7 @@ def refusals(pipe, ending):
 
 def without_a_daemon(pipe):
     del os.environ["SEQSYNC_SOCKET"]
-    _launch.is_listening = lambda *_: False
+    launch.is_listening = lambda *_: False
     with pytest.raises(seqsync.UnsupportedError, match="seqctl run --restart"):
         next(Elastic(Context(Model(), min_ranks=1)).steps(1, print))
 

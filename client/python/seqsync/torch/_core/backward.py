@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import unserializable_hook
 
-from seqsync import _launch
+from seqsync._launching import launch
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import ddp_order, experts, owners, replicas
 from seqsync.torch._core.gradients import Gradients
@@ -228,7 +228,7 @@ class BackwardPasses:
         would launch it before a collective of DDP, FSDP2 or another model, and one after it. NCCL
         may then deadlock. Only at the end of the pass are all groups at the same point.
         """
-        return not _launch.distributed() and all(each is self for each in _differentiable)
+        return not launch.distributed() and all(each is self for each in _differentiable)
 
     def _leave(self) -> None:
         """Completes the gradients, and ends the steps of the daemon. Collective."""

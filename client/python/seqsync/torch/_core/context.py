@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from seqsync import _launch
+from seqsync._launching import launch
 from seqsync._session import claim, launched_ranks
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _released
@@ -300,7 +300,7 @@ class Context(Settings):
 
 
 def check_no_process_group() -> None:
-    if _launch.distributed():
+    if launch.distributed():
         raise UnsupportedError(
             "min_ranks cannot be combined with torch.distributed, whose process groups do not "
             "survive a failure; remove init_process_group, or, as FSDP jobs must, remove min_ranks "

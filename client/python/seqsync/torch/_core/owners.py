@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakIdKeyDictionary
 
-from seqsync import _launch
+from seqsync._launching import launch
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import experts
 from seqsync.torch._core.structure import tensors_of
@@ -178,7 +178,7 @@ def _wrapped_parameters() -> set[int]:
     Scanning all objects is slow, but happens at most once for a parameter.
     """
     wrapped: set[int] = set()
-    if not _launch.distributed():
+    if not launch.distributed():
         return wrapped
     for candidate in gc.get_objects():
         kind = type(candidate)  # `isinstance` would run the code of proxies

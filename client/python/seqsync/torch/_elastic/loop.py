@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from torch import nn
 from torch.optim import Optimizer
 
-from seqsync._progress import Phase
+from seqsync._launching.progress import Phase
 from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._core.context import Context, check_no_process_group

@@ -28,7 +28,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
 
-from seqsync import _launch, _session
+from seqsync import _session
+from seqsync._launching import launch as _launch
 from seqsync._session import Session
 from seqsync.errors import warn
 from seqsync.torch._internals import compat

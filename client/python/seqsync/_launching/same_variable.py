@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
-from seqsync._rendezvous import Rendezvous, distributed, group_store
+from seqsync._launching.rendezvous import Rendezvous, distributed, group_store
 from seqsync.errors import Error
 
 
@@ -19,7 +19,7 @@ def check(name: str, values: dict[str, str]) -> None:
     dist = distributed()
     if dist is None:
         return
-    ranks = _Comparison(name, dist).exchange(values)
+    ranks = _VariableCheck(name, dist).exchange(values)
     first = ranks[0]
     for variable in values:
         for rank, other in enumerate(ranks):
@@ -36,7 +36,7 @@ def _shown(value: str) -> str:
     return repr(value) if value else "not set"
 
 
-class _Comparison(Rendezvous):
+class _VariableCheck(Rendezvous):
     """Uses the store, since a rank without the variable would be in another collective."""
 
     def __init__(self, name: str, dist: Any) -> None:

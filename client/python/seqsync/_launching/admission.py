@@ -13,9 +13,10 @@ import socket
 import time
 from typing import Any
 
-from seqsync import _launch, _waits
-from seqsync._identity import DEFAULT_PORT, Identity
-from seqsync._rendezvous import STORE_SECONDS, master_store, other_run
+from seqsync import _waits
+from seqsync._launching import launch
+from seqsync._launching.identity import DEFAULT_PORT, Identity
+from seqsync._launching.rendezvous import STORE_SECONDS, master_store, other_run
 from seqsync.errors import Error
 
 SILENCE_SECONDS = 5.0  # without a heartbeat, after which a node may be replaced
@@ -23,7 +24,7 @@ DEFER_SECONDS = 10.0  # that a node waits before it joins a node 0 with another 
 _REMEDY = "give each run its own --master-port, and all nodes of one run the same --rdzv-id"
 
 
-class Admission(_launch.DaemonLaunch):
+class Admission(launch.DaemonLaunch):
     """Joins a run as node `rank`, or raises. It sets MASTER_PORT, also if `port` is None."""
 
     noun = "node"

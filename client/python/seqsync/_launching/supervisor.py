@@ -1,4 +1,4 @@
-"""Owns one private daemon and its directory. A program that _launch.py starts.
+"""Owns one private daemon and its directory. A program that launch.py starts.
 
 Standard input is a socket to the process that started it. Two exchanges of one JSON line each come
 first: settings in, this node's address and public key out; all nodes in, ready out.

@@ -1,7 +1,7 @@
 """Starts one private daemon per node where no daemon is running, or names a run on shared daemons.
 
-The ranks meet in a store (_rendezvous.py). The lowest rank of each node starts a supervisor
-(_supervisor.py), which owns the daemon. Every local rank stays connected to the supervisor.
+The ranks meet in a store (rendezvous.py). The lowest rank of each node starts a supervisor
+(supervisor.py), which owns the daemon. Every local rank stays connected to the supervisor.
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from seqsync._library import NATIVE
-from seqsync._rendezvous import (
+from seqsync._launching.rendezvous import (
     LOOPBACK,
     STORE_SECONDS,
     TIMEOUT,
@@ -29,7 +28,8 @@ from seqsync._rendezvous import (
     innermost,
     run_store,
 )
-from seqsync._rendezvous import distributed as distributed
+from seqsync._launching.rendezvous import distributed as distributed
+from seqsync._library import NATIVE
 from seqsync.errors import Error
 
 _SUPERVISOR_SECONDS = 120
@@ -172,7 +172,12 @@ def start_supervisor() -> socket.socket:
     ours, theirs = socket.socketpair()
     _connections.append(ours)
     ours.settimeout(_SUPERVISOR_SECONDS)
-    command = [sys.executable, "-I", "-S", str(Path(__file__).with_name("_supervisor.py"))]
+    command = [
+        sys.executable,
+        "-I",
+        "-S",
+        str(Path(__file__).with_name("supervisor.py")),
+    ]
     with theirs:
         # In its own session, it survives the signals that go to this rank's process group.
         _supervisors.append(

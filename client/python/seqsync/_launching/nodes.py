@@ -14,10 +14,10 @@ import threading
 import time
 from typing import Any
 
-from seqsync import _launch
-from seqsync._admission import Admission
-from seqsync._identity import Identity
-from seqsync._rendezvous import master_store
+from seqsync._launching import launch
+from seqsync._launching.admission import Admission
+from seqsync._launching.identity import Identity
+from seqsync._launching.rendezvous import master_store
 from seqsync.errors import Error
 
 POLL_SECONDS = 0.5
@@ -52,7 +52,7 @@ class Nodes(Admission):
         self.returned = count > 1 and self._peek("state") is not None
         hosts = list(self._gather("host", self._describe(), self._all).values())
         settings = self._settings(rank, self._address(hosts) if count > 1 else None)
-        self.supervisor = _launch.start_supervisor()
+        self.supervisor = launch.start_supervisor()
         self.own = self._ask(settings | {"restarts": True}) | {"workers": workers}
         self.members = list(self._gather("node", self.own, self._all).values())
         if self.returned:
@@ -75,7 +75,7 @@ class Nodes(Admission):
             raise Error(text, "CONFIG")
 
     def _ask(self, request: Any) -> dict[str, Any]:
-        answer: dict[str, Any] = _launch.ask(self.supervisor, request)
+        answer: dict[str, Any] = launch.ask(self.supervisor, request)
         if "error" in answer:
             raise Error(f"the daemon cannot start: {answer['error']}", "UNREACHABLE")
         return answer

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 from seqsync import _waits
-from seqsync._identity import DEFAULT_PORT, Identity
+from seqsync._launching.identity import DEFAULT_PORT, Identity
 from seqsync._messages import TIMEOUT_SETTING
 from seqsync.errors import Error
 

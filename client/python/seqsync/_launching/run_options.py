@@ -8,7 +8,7 @@ import shutil
 import urllib.parse
 from collections.abc import Callable, Mapping
 
-from seqsync._rendezvous import LOOPBACK
+from seqsync._launching.rendezvous import LOOPBACK
 
 _PREFIX = "PET_"
 _RENDEZVOUS_VARIABLES = "PET_RDZV_ENDPOINT", "PET_RDZV_BACKEND", "PET_STANDALONE"

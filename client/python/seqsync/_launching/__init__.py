@@ -1,0 +1,18 @@
+"""Lets the ranks of a run find each other, and starts their private daemons.
+
+Every session comes here through `launch.py`:
+
+    launch.py       starts one daemon for each node, or names the run on shared daemons
+    rendezvous.py   the store in which the ranks meet
+    identity.py     tells two runs on one host and port apart
+    supervisor.py   the program that owns a private daemon
+
+`same_variable.py` checks, in such a store, that SEQSYNC_SPLIT has reached all ranks.
+
+`seqsync-run`, the launcher of elastic jobs in `seqsync/run.py`, also uses these:
+
+    run_options.py  its flags
+    admission.py    decides whether a launcher may join a run
+    nodes.py        the nodes of the run
+    progress.py     how far the workers have come
+"""
