@@ -16,7 +16,7 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 import seqsync.torch
-from seqsync.torch._core.parameters import Parameters
+from seqsync.torch._core.consistency.parameters import Parameters
 
 ROUNDS, TARGET = 7, 0.01
 CASES = [(64, 2, 256), (512, 4, 512)]  # width, layers, tokens

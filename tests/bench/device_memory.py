@@ -13,8 +13,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from seqsync.torch import Speeds
-from seqsync.torch._core.device_attention import DeviceAttention, DeviceSite
-from seqsync.torch._core.head_exchange import HeadExchanges
+from seqsync.torch._core.attention.device import DeviceAttention, DeviceSite
+from seqsync.torch._core.attention.head_exchange import HeadExchanges
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.schedule import Plan, Schedule
 from seqsync.torch._plan.segments import FAR

@@ -22,7 +22,8 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 import seqsync.torch
 from seqsync import _c
-from seqsync.torch._core import handshakes, jobs
+from seqsync.torch._core import jobs
+from seqsync.torch._core.consistency import handshakes
 from seqsync.torch._models import outputs
 from seqsync.torch._sharded.rules import planned_attention
 from seqsync.torch._transport.host import HostTransport

@@ -65,7 +65,8 @@ FOREIGN = {
     "integrations.split": "_metrics",
     "integrations.lightning": "_accelerator_connector",
     "integrations.accelerate": "_is_accelerate_prepared",
-    "torch._core.experts": "_is_expert_parallel _mesh_manager",
+    "torch._core.attention": "_replace",
+    "torch._core.averaging.experts": "_is_expert_parallel _mesh_manager",
     "torch._core.containers": "_fields",
     "torch._sharded": "_fields _replace _getframe",
     "torch._sharded.offloading.marks": "_consume_mark _current_manager",
@@ -288,8 +289,8 @@ def test_a_broken_rule_is_found(module, line, fault):
 )
 def test_a_circle_of_imports_is_found(line):
     sources = {
-        "torch._core.runtime": "from seqsync.torch._core.backward import BackwardPasses",
-        "torch._core.backward": "from seqsync.torch._core import jobs",
+        "torch._core.runtime": "from seqsync.torch._core.averaging.backward import BackwardPasses",
+        "torch._core.averaging.backward": "from seqsync.torch._core import jobs",
         "torch._core.jobs": "",
     }
     assert list(faults(sources)) == []

@@ -193,7 +193,7 @@ def test_graph_may_change_between_steps(ranks):
 
 
 def overlapping_buckets():
-    from seqsync.torch._core import gradients as _gradients
+    from seqsync.torch._core.averaging import gradients as _gradients
 
     _gradients.BUCKET_BYTES = 256
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(4)))

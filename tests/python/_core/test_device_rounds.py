@@ -13,7 +13,7 @@ from parity import assert_close
 from torch import nn
 
 from seqsync.torch import Context, Mask, Speeds
-from seqsync.torch._core.device_attention import DeviceSite
+from seqsync.torch._core.attention.device import DeviceSite
 from seqsync.torch._kernels import blockwise
 from seqsync.torch._plan import schedule, segments
 from seqsync.torch._plan.indices import Ranges

@@ -91,7 +91,7 @@ def test_groups_get_the_mean_gradient_of_their_batches(ranks, nodes, cp_size):
 
 def overlap():
     events, send = [], HostTransport.send_bucket
-    with mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 10000):
+    with mock.patch("seqsync.torch._core.averaging.gradients.BUCKET_BYTES", 10000):
         model, reference = pair(tiny(tie_word_embeddings=False), cp_size=2)
         model.model.embed_tokens.weight.register_hook(lambda _: events.append("embedding"))
         with mock.patch.object(HostTransport, "send_bucket", lambda *x: events.append(send(*x))):

@@ -7,8 +7,8 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from seqsync.torch._core import head_exchange
-from seqsync.torch._core.head_exchange import HeadExchange
+from seqsync.torch._core.attention import head_exchange
+from seqsync.torch._core.attention.head_exchange import HeadExchange
 
 TOKENS, WIDTH = 6, 8
 

@@ -20,7 +20,7 @@ from versions import has, needs
 import seqsync.torch
 from seqsync import errors
 from seqsync.errors import SeqsyncWarning
-from seqsync.torch._core import device_attention, host_attention, kept
+from seqsync.torch._core.attention import device, host, kept
 from seqsync.torch._internals import private_names
 
 CPU_KERNEL = "aten::_scaled_dot_product_flash_attention_for_cpu"
@@ -100,8 +100,8 @@ def spy(owner, name):
 def forward_kernels(function):
     """Runs `function`, and returns a number that is 0 unless any site has computed attention."""
     with (
-        spy(host_attention, "_attend") as on_host,
-        spy(device_attention, "_attend") as on_device,
+        spy(host, "_attend") as on_host,
+        spy(device, "_attend") as on_device,
         spy(kept, "_Result") as kept_anew,  # these two kinds are hidden from dispatch modes
         spy(kept, "warn_of_recomputation") as not_kept,
         ScriptKernels() as script,

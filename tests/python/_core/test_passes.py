@@ -21,8 +21,8 @@ import seqsync.torch
 from _core.test_context import WIDTH, Block, dense_attention
 from seqsync import _c
 from seqsync.torch import Context, Mask
-from seqsync.torch._core import gradients as _gradients
-from seqsync.torch._core import host_attention
+from seqsync.torch._core.attention import host
+from seqsync.torch._core.averaging import gradients as _gradients
 from seqsync.torch._core.call import Call
 from seqsync.torch._core.step_state import StepState
 
@@ -350,14 +350,14 @@ def memory():
     model, keys, forward = (
         seqsync.torch.parallelize(tiny()),
         [],
-        host_attention.HostAttention.forward,
+        host.HostAttention.forward,
     )
 
     def recording(ctx, q, k, v, *rest):
         keys.extend(weakref.ref(x.untyped_storage()) for x in (k, v))
         return forward(ctx, q, k, v, *rest)
 
-    host_attention.HostAttention.forward = staticmethod(recording)
+    host.HostAttention.forward = staticmethod(recording)
     a, b = text(2, 30, right=(4,)), text(1, 20)
     model(**a).loss.backward()
     gc.collect()

@@ -9,7 +9,7 @@ from parity import assert_close, assert_same_gradients, pair
 from torch import nn
 
 import seqsync.torch
-from seqsync.torch._core.rounding import is_rounding
+from seqsync.torch._core.consistency.rounding import is_rounding
 from seqsync.torch._sharded.tensor import is_split
 
 ROUNDINGS = {

@@ -22,8 +22,8 @@ from wrapped_tensors import Opaque, Quantized
 
 import seqsync
 from seqsync.torch import Context, data_parallel_rank, parallelize, rank
-from seqsync.torch._core import differences
-from seqsync.torch._core.weights import Weights
+from seqsync.torch._core.consistency import differences
+from seqsync.torch._core.consistency.weights import Weights
 
 FORMATS = {
     "float32": torch.clone,

@@ -10,7 +10,7 @@ from parity import assert_close
 
 import seqsync
 from seqsync.torch import check
-from seqsync.torch._core.attention_choice import HostKernels
+from seqsync.torch._core.attention.choice import HostKernels
 from seqsync.torch._kernels import tiled
 from seqsync.torch._transport import hardware
 

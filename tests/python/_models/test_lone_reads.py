@@ -230,7 +230,7 @@ def others_elsewhere(backend, folder):
     wrapped = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
     ids = text(1, 100)["input_ids"]
     # Only the proof that the others have gone on may end the wait.
-    with mock.patch("seqsync.torch._core.handshakes.ABSENCE_SECONDS", 1e4):
+    with mock.patch("seqsync.torch._core.consistency.handshakes.ABSENCE_SECONDS", 1e4):
         for go_on in (lambda: None, lambda: teacher(ids), dist.barrier):
             best = [train_and_log(m, ids) for m in (wrapped, reference)]
             if rank() == 0:
@@ -261,7 +261,9 @@ def others_unseen(has_store, barrier):
     model, reference = llama()
     ids = text(1, 100)["input_ids"]
     logits = model(ids).logits
-    with mock.patch("seqsync.torch._core.handshakes.ABSENCE_SECONDS", 3 if has_store else 0.5):
+    with mock.patch(
+        "seqsync.torch._core.consistency.handshakes.ABSENCE_SECONDS", 3 if has_store else 0.5
+    ):
         if rank() == 0 and has_store:
             assert_close(logits.amax(-1), reference(ids).logits.amax(-1))
         elif rank() == 0:

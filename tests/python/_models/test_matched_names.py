@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 from versions import needs
 
 from _models.test_scripts import gloo
-from seqsync.torch._core import owners
+from seqsync.torch._core.averaging import owners
 from seqsync.torch._internals import compat
 from seqsync.torch._models.frameworks import scales_own_loss
 

@@ -255,7 +255,7 @@ def gradient_that_is_a_view(device):
         assert_close(p.grad, expected.grad, 1e-4)
 
 
-@mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 200)
+@mock.patch("seqsync.torch._core.averaging.gradients.BUCKET_BYTES", 200)
 def all_cases(device):
     gradient_that_is_a_view(device)  # first, since groups overlap only with one model
     pair = Pair(device)

@@ -221,7 +221,7 @@ def buckets_in_one_order(device="cpu"):
     model = Experts().to(device)
     model.load_state_dict(reference.state_dict())
     model.unused.requires_grad_(False)
-    with mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 200):
+    with mock.patch("seqsync.torch._core.averaging.gradients.BUCKET_BYTES", 200):
         context = Context(model, transport="device", placement="contiguous")
         with context.step(40) as step:
             mine = step.shard(x.to(device)).requires_grad_(), step.shard(used.to(device))
@@ -238,7 +238,10 @@ def test_buckets_leave_in_one_order_and_overlap(ranks):
 
 
 def groups():
-    with mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 10000), without_staging():
+    with (
+        mock.patch("seqsync.torch._core.averaging.gradients.BUCKET_BYTES", 10000),
+        without_staging(),
+    ):
         for cp_size in (1, 2):
             model, reference = pair(tiny(), cp_size=cp_size, transport="device")
             for seed in range(3):

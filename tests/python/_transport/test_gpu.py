@@ -51,7 +51,7 @@ def without_waits():
 
 def without_uploads():
     random_layers(6, "cuda", torch.bfloat16, 3e-2)
-    with mock.patch("seqsync.torch._core.head_exchange.upload", lambda x, _: x):
+    with mock.patch("seqsync.torch._core.attention.head_exchange.upload", lambda x, _: x):
         with pytest.raises((RuntimeError, seqsync.Error), match="same device"):
             random_layers(6, "cuda")
 
@@ -143,7 +143,7 @@ def models():
 
     model, reference = pair(tiny().cuda(), cp_size=2)
     every = [*map(cuda, batches(2))]
-    with mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 10000):
+    with mock.patch("seqsync.torch._core.averaging.gradients.BUCKET_BYTES", 10000):
         model(**every[data_parallel_rank(model)]).loss.backward()
     sum(reference(**batch).loss / 2 for batch in every).backward()
     assert_same_gradients(model, reference)

@@ -122,7 +122,7 @@ def launches():
         yield names
 
 
-@mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 200)
+@mock.patch("seqsync.torch._core.averaging.gradients.BUCKET_BYTES", 200)
 def counts(device, split):
     for when in ("forward", "backward"):
         totals = []
@@ -167,7 +167,7 @@ def test_the_store_is_not_read_after_an_orderly_end(ranks):
     ranks(orderly_end)
 
 
-@mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 200)
+@mock.patch("seqsync.torch._core.averaging.gradients.BUCKET_BYTES", 200)
 def mistakes(device, transport, cases):
     """Each is an error on all ranks. All models use the same communicators, which stay usable."""
     for mistake, when in cases:

@@ -29,7 +29,7 @@ from transformers.integrations import hub_kernels
 
 import seqsync.torch
 from seqsync.torch import Speeds, rank
-from seqsync.torch._core import script_attention
+from seqsync.torch._core.attention import script
 from seqsync.torch._kernels import blockwise, flash_library, fused, names
 from seqsync.torch._models.transformers import own_function
 from seqsync.torch._plan.segments import VarlenCall
@@ -286,7 +286,7 @@ def slower_kernels():
     exact = functools.partial(assert_runs, batch=text(1, TOKENS), dtype=torch.float32)
     exact(names.PRODUCTS, True, gemma(), split="heads")
     with (
-        mock.patch.object(script_attention, "STORED_WEIGHTS_MAX", 100),
+        mock.patch.object(script, "STORED_WEIGHTS_MAX", 100),
         mock.patch.object(blockwise, "_SCORES_MAX", 200),
     ):
         exact(names.PRODUCTS, False, gemma(), split="heads", warning="choose FlashAttention")

@@ -43,5 +43,5 @@ def warned():
 
 def with_small_buckets(function, *arguments):
     """Even a tiny model then sends gradients between its other collectives."""
-    with mock.patch("seqsync.torch._core.gradients.BUCKET_BYTES", 200):
+    with mock.patch("seqsync.torch._core.averaging.gradients.BUCKET_BYTES", 200):
         return function(*arguments)

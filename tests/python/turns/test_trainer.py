@@ -24,7 +24,7 @@ from tiny_models import tiny
 from versions import has, needs
 
 import seqsync.torch
-from seqsync.torch._core import handshakes
+from seqsync.torch._core.consistency import handshakes
 from turns.support import launch as launch
 from turns.support import set_variable
 from turns.support import with_deepspeed as with_deepspeed

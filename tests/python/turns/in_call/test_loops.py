@@ -14,7 +14,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from versions import needs
 
 import seqsync.torch
-from seqsync.torch._core import handshakes
+from seqsync.torch._core.consistency import handshakes
 from turns.in_call import loops, states, weights
 from turns.in_call.support import PROBES, WIDTH, Job, Net, compare, count, error, expecting, run
 from turns.support import launch as launch

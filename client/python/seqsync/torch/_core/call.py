@@ -22,7 +22,8 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
-from seqsync.torch._core import out_of_memory, replicas, streams
+from seqsync.torch._core import out_of_memory, streams
+from seqsync.torch._core.consistency import replicas
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.jobs import ZIGZAG_SEQUENCES

@@ -18,8 +18,10 @@ from seqsync._launching import launch
 from seqsync._session import claim, launched_ranks
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _released
-from seqsync.torch._core import experts, jobs, replicas, streams
-from seqsync.torch._core.inputs import check_equal
+from seqsync.torch._core import jobs, streams
+from seqsync.torch._core.averaging import experts
+from seqsync.torch._core.consistency import replicas
+from seqsync.torch._core.consistency.inputs import check_equal
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.step import Step

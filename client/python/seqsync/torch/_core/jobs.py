@@ -25,9 +25,9 @@ from torch import nn
 
 from seqsync._session import Session, launched_ranks
 from seqsync.errors import Error
-from seqsync.torch._core import owners
+from seqsync.torch._core.averaging import owners
+from seqsync.torch._core.averaging.gradients import Gradients
 from seqsync.torch._core.gpu import unlike_gpus
-from seqsync.torch._core.gradients import Gradients
 from seqsync.torch._core.readings import LatestLoss
 from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.world import World

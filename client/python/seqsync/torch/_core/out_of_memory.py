@@ -21,7 +21,8 @@ from torch.cuda import OutOfMemoryError  # PyTorch 2.4 has it only here
 
 from seqsync import _waits
 from seqsync.errors import Error
-from seqsync.torch._core import owners, streams
+from seqsync.torch._core import streams
+from seqsync.torch._core.averaging import owners
 from seqsync.torch._core.gpu import allocator
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat

@@ -19,13 +19,13 @@ from torch import Tensor, nn
 
 from seqsync._session import Session, launched_world_size
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core import replicas, weights
-from seqsync.torch._core.backward import BackwardPasses
+from seqsync.torch._core.averaging.backward import BackwardPasses
+from seqsync.torch._core.consistency import replicas, weights
+from seqsync.torch._core.consistency.overwrites import Overwrites
+from seqsync.torch._core.consistency.parameters import Parameters
 from seqsync.torch._core.gpu.allocator import LargestShard
 from seqsync.torch._core.gpu.cudnn_plans import KernelChoices, PlanHistory
 from seqsync.torch._core.jobs import GroupPosition, Jobs
-from seqsync.torch._core.overwrites import Overwrites
-from seqsync.torch._core.parameters import Parameters
 from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.step import Step
 from seqsync.torch._core.step_state import Dropout, StepState, outer_checkpoint_error

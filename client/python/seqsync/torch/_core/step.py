@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.errors import Error
-from seqsync.torch._core.attention import (
+from seqsync.torch._core.attention.routing import (
     Prepared,
     check_heads,
     checked_options,

@@ -18,11 +18,11 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core.attention_choice import AttentionChoice
-from seqsync.torch._core.backward import BackwardPasses
+from seqsync.torch._core.attention.choice import AttentionChoice
+from seqsync.torch._core.attention.head_exchange import HeadExchanges
+from seqsync.torch._core.averaging.backward import BackwardPasses
+from seqsync.torch._core.averaging.gradients import from_shard
 from seqsync.torch._core.gpu.cudnn_plans import KernelChoices
-from seqsync.torch._core.gradients import from_shard
-from seqsync.torch._core.head_exchange import HeadExchanges
 from seqsync.torch._core.jobs import Jobs
 from seqsync.torch._core.settings import Settings
 from seqsync.torch._internals import compat

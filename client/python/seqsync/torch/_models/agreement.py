@@ -22,15 +22,15 @@ from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
-from seqsync.torch._core.descriptions import Description, describe, warn_of_hidden_data
-from seqsync.torch._core.gpu import unlike_gpus
-from seqsync.torch._core.handshakes import Intent
-from seqsync.torch._core.inputs import (
+from seqsync.torch._core.consistency.descriptions import Description, describe, warn_of_hidden_data
+from seqsync.torch._core.consistency.handshakes import Intent
+from seqsync.torch._core.consistency.inputs import (
     Descriptions,
     check_equal_leaves,
     differences,
     named_leaves,
 )
+from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.structure import Leaf, map_tensors, tensors_of
 from seqsync.torch._models import hooks, mismatches, outputs

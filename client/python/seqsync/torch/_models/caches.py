@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core.inputs import are_equal
+from seqsync.torch._core.consistency.inputs import are_equal
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.tensor import from_local, full_tensor, to_local

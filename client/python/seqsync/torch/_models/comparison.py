@@ -22,9 +22,11 @@ from torch import Tensor, nn
 
 from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import owners, replicas, streams
+from seqsync.torch._core import streams
+from seqsync.torch._core.averaging import owners
+from seqsync.torch._core.consistency import replicas
+from seqsync.torch._core.consistency.descriptions import describe_batch
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.descriptions import describe_batch
 from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._models import model_state
 from seqsync.torch._models.wrap import Args, Kwargs

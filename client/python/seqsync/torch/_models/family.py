@@ -7,7 +7,7 @@ from typing import NamedTuple
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch._core.inputs import concatenate
+from seqsync.torch._core.consistency.inputs import concatenate
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs

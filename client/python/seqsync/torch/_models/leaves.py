@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync import _patches
-from seqsync.torch._core import owners
+from seqsync.torch._core.averaging import owners
 
 
 def before_each_pass(notice: Callable[[Tensor], None]) -> _patches.Patch:

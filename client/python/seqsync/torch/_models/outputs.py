@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import warn
-from seqsync.torch._core.descriptions import warn_of_hidden_data
+from seqsync.torch._core.consistency.descriptions import warn_of_hidden_data
 from seqsync.torch._core.structure import leaves_of, map_tensors
 from seqsync.torch._internals.compat import buffers_of, parameters_of
 from seqsync.torch._models.arguments import Inputs

@@ -11,9 +11,9 @@ from typing import Any, Literal, TypeVar
 from torch import nn
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import replicas
+from seqsync.torch._core.consistency import replicas
+from seqsync.torch._core.consistency.handshakes import Intent
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.handshakes import Intent
 from seqsync.torch._internals import private_names
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.memory_options import MemoryOptions

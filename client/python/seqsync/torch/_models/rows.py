@@ -20,7 +20,8 @@ from torch import Tensor, nn
 
 from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import experts, owners, streams
+from seqsync.torch._core import streams
+from seqsync.torch._core.averaging import experts, owners
 from seqsync.torch._internals import compat
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, wrap
 from seqsync.torch._sharded import moves

@@ -29,7 +29,7 @@ from torch import Tensor, nn
 
 from seqsync._patches import patched
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch._core import ddp_order
+from seqsync.torch._core.averaging import ddp_order
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models import unsplit_call

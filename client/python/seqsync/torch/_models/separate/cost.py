@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from seqsync.torch._core.owners import full_shape
+from seqsync.torch._core.averaging.owners import full_shape
 from seqsync.torch._models.separate.counts import Counts, can_count, counting
 from seqsync.torch._sharded.call import SplitCall
 

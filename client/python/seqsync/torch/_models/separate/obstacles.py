@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from seqsync import _patches
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch._core import owners
+from seqsync.torch._core.averaging import owners
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
 from seqsync.torch._models import hooks

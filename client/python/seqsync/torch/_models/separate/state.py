@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch._core.descriptions import describe_batch
+from seqsync.torch._core.consistency.descriptions import describe_batch
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._internals import compat
 from seqsync.torch._models.separate.objects import attribute_names, holders_of

@@ -15,7 +15,7 @@ from torch.nn import functional as F
 from transformers import PreTrainedModel
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core.inputs import concatenate
+from seqsync.torch._core.consistency.inputs import concatenate
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Samples
 from seqsync.torch._models.transformers.scope import IGNORE

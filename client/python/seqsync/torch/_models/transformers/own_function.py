@@ -1,6 +1,6 @@
 """Calls the attention functions of transformers on whole sequences and some of the heads.
 
-See `_core/script_attention.py`. Each kind of function takes its mask in another form.
+See `_core/attention/script.py`. Each kind of function takes its mask in another form.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from transformers import modeling_flash_attention_utils
 
-from seqsync.torch._core import script_attention
-from seqsync.torch._core.script_attention import DenseAttention, ScriptAttention, Sdpa, mask_for
+from seqsync.torch._core.attention import script
+from seqsync.torch._core.attention.script import DenseAttention, ScriptAttention, Sdpa, mask_for
 from seqsync.torch._kernels import flash_library, names
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._kernels.varlen import Problem
@@ -94,7 +94,7 @@ class _Eager(DenseAttention):
 
     def serves(self, problem: Problem, sequences: WholeSequences, heads: int) -> bool:
         is_gpu = problem.device.type == "cuda"
-        return is_gpu and script_attention.can_store_weights(sequences, heads)
+        return is_gpu and script.can_store_weights(sequences, heads)
 
     def on_batch(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, run: Run) -> Tensor:
         mask = None
@@ -125,7 +125,7 @@ class _Flash(ScriptAttention):
         samples = sequences.runs[0].samples
         if len(sequences.runs) > 1:
             samples = 1
-            bounds = script_attention.cumulative_lengths(sequences, q.device)
+            bounds = script.cumulative_lengths(sequences, q.device)
             changes.update(cu_seq_lens_q=bounds, cu_seq_lens_k=bounds)
             changes.update(max_length_q=sequences.longest, max_length_k=sequences.longest)
         q, k, v = (x.unflatten(0, (samples, -1)).transpose(1, 2) for x in (q, k, v))
@@ -167,7 +167,7 @@ def _block_mask(sequences: WholeSequences, device: torch.device) -> object:
     """Returns the `BlockMask` of `sequences`, without a look at each pair of tokens."""
     from torch.nn.attention.flex_attention import BlockMask  # PyTorch 2.4 has none
 
-    first, last = script_attention.key_ranges(sequences, device)
+    first, last = script.key_ranges(sequences, device)
     tokens = len(first)
     # The kernel also asks for the queries that fill the last block. These see no key.
     first = F.pad(first, (0, -tokens % _FLEX_BLOCK), value=tokens)

@@ -22,7 +22,8 @@ from torch import Tensor, nn
 from transformers import GenerationMixin
 
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch._core import experts, owners, streams
+from seqsync.torch._core import streams
+from seqsync.torch._core.averaging import experts, owners
 from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs

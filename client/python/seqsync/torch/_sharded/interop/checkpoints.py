@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 from torch.utils.checkpoint import CheckpointFunction
 
-from seqsync.torch._core.kept import KeptAttention
+from seqsync.torch._core.attention.kept import KeptAttention
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running, trusted
 from seqsync.torch._sharded.interop import block

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync import _patches
-from seqsync.torch._core import owners
+from seqsync.torch._core.averaging import owners
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running

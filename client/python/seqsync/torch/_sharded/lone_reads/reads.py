@@ -6,9 +6,9 @@
         print(logits.argmax(-1))                    # on one rank: they are gathered
 
 Such tensors have names that are equal on all ranks. Before each operator on one, the ranks compare
-the operator and its operands in a handshake (see `_core/handshakes.py`). If they differ, no rank
-can tell who is alone, so the operands of all are gathered on every rank and need no further
-handshake.
+the operator and its operands in a handshake (see `_core/consistency/handshakes.py`). If they
+differ, no rank can tell who is alone, so the operands of all are gathered on every rank and
+need no further handshake.
 
 A rank keeps the shard of a tensor that its script has dropped until a handshake shows that all
 ranks have dropped it.
@@ -29,8 +29,8 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import Error, warn
+from seqsync.torch._core.consistency.handshakes import Handshakes, Intent, Message
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.handshakes import Handshakes, Intent, Message
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import READ_REMEDY, agreed, running, source_line, trusted
 from seqsync.torch._sharded.lone_reads.shards import Name, Shard

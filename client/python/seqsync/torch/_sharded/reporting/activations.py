@@ -18,7 +18,8 @@ from torch import Tensor, nn
 from torch.autograd.graph import Node
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from seqsync.torch._core import kept, owners
+from seqsync.torch._core.attention import kept
+from seqsync.torch._core.averaging import owners
 from seqsync.torch._internals import compat
 
 

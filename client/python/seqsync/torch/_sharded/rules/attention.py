@@ -18,9 +18,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from seqsync.torch._core.attention.kept_kernels import keeping
+from seqsync.torch._core.attention.script import Sdpa
 from seqsync.torch._core.gpu.cudnn_plans import KernelChoices
-from seqsync.torch._core.kept_kernels import keeping
-from seqsync.torch._core.script_attention import Sdpa
 from seqsync.torch._plan.whole import Run
 from seqsync.torch._sharded.attention import masks
 from seqsync.torch._sharded.attention.planning import HEADS, TOKEN_AXES, TOKENS

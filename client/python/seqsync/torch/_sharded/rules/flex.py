@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, fx
 
-from seqsync.torch._core import kept
+from seqsync.torch._core.attention import kept
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.run import OPERAND_OF

@@ -21,8 +21,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from seqsync.torch._core.attention import Prepared, prepare_self_attention, torch_state
-from seqsync.torch._core.script_attention import ScriptAttention
+from seqsync.torch._core.attention.routing import Prepared, prepare_self_attention, torch_state
+from seqsync.torch._core.attention.script import ScriptAttention
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.attention import masks, scores
 from seqsync.torch._sharded.attention.masks import Keys, MaskInfo

@@ -16,7 +16,7 @@ from transformers import PreTrainedModel, StoppingCriteriaList
 from seqsync._patches import patched
 from seqsync.errors import Error
 from seqsync.torch._core import streams
-from seqsync.torch._core.handshakes import Intent
+from seqsync.torch._core.consistency.handshakes import Intent
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._models.adapter_state import AdapterState, Search
 from seqsync.torch._models.arguments import Inputs, by_name

@@ -13,7 +13,8 @@ from torch import nn
 
 from seqsync._patches import patched
 from seqsync.errors import UnsupportedError
-from seqsync.torch._core import experts, streams
+from seqsync.torch._core import streams
+from seqsync.torch._core.averaging import experts
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs, as_arguments, by_name

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
-from seqsync.torch._core import differences, weights
+from seqsync.torch._core.consistency import differences, weights
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._transport.parts import parts_of
 

@@ -15,7 +15,7 @@ from typing import Any, NoReturn, TypeGuard
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch._core.owners import full_shape
+from seqsync.torch._core.averaging.owners import full_shape
 from seqsync.torch._models.separate import own_logits
 from seqsync.torch._models.separate.packing import pack
 from seqsync.torch._models.turns.in_call import contents, logits

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch._core.descriptions import describe_batch
+from seqsync.torch._core.consistency.descriptions import describe_batch
 from seqsync.torch._internals import compat
 from seqsync.torch._models.separate.packing import pack
 from seqsync.torch._models.turns.in_call import contents, own_device, weight_access

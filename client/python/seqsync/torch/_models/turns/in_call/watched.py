@@ -13,8 +13,9 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import experts, owners, replicas
-from seqsync.torch._core.handshakes import Intent
+from seqsync.torch._core.averaging import experts, owners
+from seqsync.torch._core.consistency import replicas
+from seqsync.torch._core.consistency.handshakes import Intent
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter import Adapter

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from seqsync import _patches
 from seqsync.errors import UnsupportedError
-from seqsync.torch._core import differences
+from seqsync.torch._core.consistency import differences
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns import collectives
 from seqsync.torch._models.turns.in_call import holding

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend
 
-from seqsync.torch._core.script_attention import ScriptAttention, cumulative_lengths
+from seqsync.torch._core.attention.script import ScriptAttention, cumulative_lengths
 from seqsync.torch._kernels import flash_library, fused, names
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._kernels.varlen import Problem

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from seqsync.torch._core.kept_kernels import keeping
+from seqsync.torch._core.attention.kept_kernels import keeping
 from seqsync.torch._sharded.attention.masks import Keys, keys_in_documents
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.operators import Op

@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch._core.script_attention import ScriptAttention, mask_for
+from seqsync.torch._core.attention.script import ScriptAttention, mask_for
 from seqsync.torch._kernels import names
 from seqsync.torch._kernels.varlen import Problem
 from seqsync.torch._plan.whole import WholeSequences

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from torch import nn
 
 from seqsync.errors import warn
-from seqsync.torch._core import owners
+from seqsync.torch._core.averaging import owners
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._models.separate.cost import AssumedTransformer, Cost, cost_of
 

@@ -14,7 +14,8 @@ from typing import Any, TypeVar, cast
 
 from torch import Tensor
 
-from seqsync.torch._core import kept, streams
+from seqsync.torch._core import streams
+from seqsync.torch._core.attention import kept
 from seqsync.torch._internals import compat
 from seqsync.torch._transport.memory import checksum
 

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from seqsync.torch._core.kept_kernels import FLASH_OPERATORS
-from seqsync.torch._core.script_attention import ScriptAttention, Sdpa
+from seqsync.torch._core.attention.kept_kernels import FLASH_OPERATORS
+from seqsync.torch._core.attention.script import ScriptAttention, Sdpa
 from seqsync.torch._internals import compat
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan.mask import Mask

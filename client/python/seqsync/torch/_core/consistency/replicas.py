@@ -17,8 +17,10 @@ from torch.optim.optimizer import Optimizer
 
 from seqsync import _patches
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import differences, owners, streams
-from seqsync.torch._core.inputs import check_equal
+from seqsync.torch._core import streams
+from seqsync.torch._core.averaging import owners
+from seqsync.torch._core.consistency import differences
+from seqsync.torch._core.consistency.inputs import check_equal
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.parts import is_wrapper, parts_of
 

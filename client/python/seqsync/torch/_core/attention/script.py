@@ -16,9 +16,9 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from seqsync.torch._core.device_attention import DeviceSite, padded
-from seqsync.torch._core.gradients import no_second_derivative
-from seqsync.torch._core.kept_kernels import keeping
+from seqsync.torch._core.attention.device import DeviceSite, padded
+from seqsync.torch._core.attention.kept_kernels import keeping
+from seqsync.torch._core.averaging.gradients import no_second_derivative
 from seqsync.torch._internals.compat import sdpa_backend, unrecorded
 from seqsync.torch._kernels import fused, names
 from seqsync.torch._kernels.options import Options

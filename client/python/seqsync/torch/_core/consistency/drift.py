@@ -19,7 +19,8 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import Error
-from seqsync.torch._core import differences, replicas, streams
+from seqsync.torch._core import streams
+from seqsync.torch._core.consistency import differences, replicas
 from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
 

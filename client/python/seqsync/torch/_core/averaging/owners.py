@@ -13,7 +13,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync._launching import launch
 from seqsync.errors import UnsupportedError
-from seqsync.torch._core import experts
+from seqsync.torch._core.averaging import experts
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from seqsync.torch._core import kept
-from seqsync.torch._core.attention_choice import HostKernels
-from seqsync.torch._core.gradients import no_second_derivative
+from seqsync.torch._core.attention import kept
+from seqsync.torch._core.attention.choice import HostKernels
+from seqsync.torch._core.averaging.gradients import no_second_derivative
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._kernels.options import Options

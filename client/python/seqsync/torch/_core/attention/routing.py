@@ -18,11 +18,12 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core import kept, selective, streams
-from seqsync.torch._core.attention_choice import AttentionChoice, HostKernels
-from seqsync.torch._core.device_attention import DeviceSite
-from seqsync.torch._core.host_attention import HostSite
-from seqsync.torch._core.script_attention import ScriptAttention, ScriptSite, Sdpa
+from seqsync.torch._core import streams
+from seqsync.torch._core.attention import kept, selective
+from seqsync.torch._core.attention.choice import AttentionChoice, HostKernels
+from seqsync.torch._core.attention.device import DeviceSite
+from seqsync.torch._core.attention.host import HostSite
+from seqsync.torch._core.attention.script import ScriptAttention, ScriptSite, Sdpa
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._kernels import fused, names, varlen

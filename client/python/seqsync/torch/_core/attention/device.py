@@ -26,9 +26,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch._core import kept
-from seqsync.torch._core.gradients import no_second_derivative
-from seqsync.torch._core.head_exchange import HeadExchanges, lasting_indices, new_indices
+from seqsync.torch._core.attention import kept
+from seqsync.torch._core.attention.head_exchange import HeadExchanges, lasting_indices, new_indices
+from seqsync.torch._core.averaging.gradients import no_second_derivative
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._kernels import names, tiled, varlen

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core.descriptions import Description, describe, warn_of_hidden_data
+from seqsync.torch._core.consistency.descriptions import Description, describe, warn_of_hidden_data
 from seqsync.torch._core.structure import Leaf, leaves_of, map_tensors, tensors_of
 from seqsync.torch._transport.group import Group
 

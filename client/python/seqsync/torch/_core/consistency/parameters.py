@@ -6,8 +6,9 @@ from collections.abc import Mapping
 
 from torch import Tensor, nn
 
-from seqsync.torch._core import owners, replicas
-from seqsync.torch._core.drift import Drift
+from seqsync.torch._core.averaging import owners
+from seqsync.torch._core.consistency import replicas
+from seqsync.torch._core.consistency.drift import Drift
 from seqsync.torch._core.jobs import Jobs
 from seqsync.torch._core.settings import Settings
 from seqsync.torch._transport.group import Group

@@ -21,8 +21,8 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core import owners
-from seqsync.torch._core.means import Means
+from seqsync.torch._core.averaging import owners
+from seqsync.torch._core.averaging.means import Means
 from seqsync.torch._internals import compat
 from seqsync.torch._plan.shapes import BUCKETS_MAX, SUMMABLE, Bucket
 from seqsync.torch._transport.base import Part

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import Error
-from seqsync.torch._core import rounding
+from seqsync.torch._core.consistency import rounding
 from seqsync.torch._transport.group import Group
 
 _FED_BACK_MAX = 2  # new differences that are overwritten in one chain of inputs

@@ -23,10 +23,11 @@ from torch.utils.hooks import unserializable_hook
 
 from seqsync._launching import launch
 from seqsync.errors import UnsupportedError
-from seqsync.torch._core import ddp_order, experts, owners, replicas
-from seqsync.torch._core.gradients import Gradients
+from seqsync.torch._core.averaging import ddp_order, experts, owners
+from seqsync.torch._core.averaging.gradients import Gradients
+from seqsync.torch._core.consistency import replicas
+from seqsync.torch._core.consistency.parameters import Parameters
 from seqsync.torch._core.jobs import Jobs
-from seqsync.torch._core.parameters import Parameters
 from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.world import World
 from seqsync.torch._internals import compat

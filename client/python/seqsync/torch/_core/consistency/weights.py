@@ -19,7 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import Error, UnsupportedError
-from seqsync.torch._core import differences, experts, owners, replicas
+from seqsync.torch._core.averaging import experts, owners
+from seqsync.torch._core.consistency import differences, replicas
 from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.parts import is_wrapper
