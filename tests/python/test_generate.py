@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from seqsync.torch._models.cost import Cost
 from seqsync.torch._models.separate import plan
-from seqsync.torch._models.separate.cost import Cost
 
 TOP = Path(__file__).parents[2]
 EXAMPLES = TOP / "client" / "python" / "examples"

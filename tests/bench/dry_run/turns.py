@@ -19,7 +19,7 @@ from turns.support import set_variable
 from dry_run import host, models, operations, ranks
 from dry_run.figures import Figures
 from dry_run.ranks import Job, Run
-from seqsync.torch._models.separate.cost import AssumedTransformer
+from seqsync.torch._models.cost import AssumedTransformer
 from seqsync.torch._models.turns.in_call import operands
 from seqsync.torch._models.turns.in_call.short import planner
 

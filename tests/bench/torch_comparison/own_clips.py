@@ -12,7 +12,7 @@ from torch_comparison.contender import DEADLINE_SECONDS, Contender
 from torch_comparison.steps import Wan
 
 from seqsync.torch import Context, Speeds
-from seqsync.torch._models.separate.cost import CostModel, Inputs
+from seqsync.torch._models.cost import CostModel, Inputs
 
 STEPS = 40
 STEPS_ON_HOSTS = 12

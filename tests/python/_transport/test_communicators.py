@@ -15,7 +15,7 @@ from parity import pair
 from torch import nn
 
 from seqsync.torch import Context, rank
-from seqsync.torch._models.separate import packing
+from seqsync.torch._models.sending import packing
 from seqsync.torch._transport import communicator
 
 pytestmark = pytest.mark.slow

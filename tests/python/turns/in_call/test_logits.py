@@ -19,7 +19,7 @@ from torch.utils.checkpoint import checkpoint
 
 from seqsync import SeqsyncWarning
 from seqsync.errors import UnsupportedError
-from seqsync.torch._models.separate import own_logits
+from seqsync.torch._models.sending import own_logits
 from seqsync.torch._models.turns.in_call.logits import computed, defer
 from seqsync.torch._models.turns.in_call.logits import tensor as logits_tensor
 

@@ -21,6 +21,7 @@ from seqsync.errors import warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.gpu.idle_gpu import IdleProbes
 from seqsync.torch._internals import compat
+from seqsync.torch._models.counts import Counts, counting
 from seqsync.torch._models.module_tree import LAYERS
 from seqsync.torch._models.report import (
     NOTABLE_BYTES,
@@ -34,7 +35,6 @@ from seqsync.torch._models.report import (
     WholeOperator,
     format_size,
 )
-from seqsync.torch._models.separate.counts import Counts, counting
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
 from seqsync.torch._sharded.reporting.activations import Measurement, Totals

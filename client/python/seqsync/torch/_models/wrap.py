@@ -29,7 +29,7 @@ from torch import nn
 from seqsync._patches import patched
 from seqsync.torch._internals import compat, dynamo
 from seqsync.torch._models import compiled_layers
-from seqsync.torch._models.separate.counts import compiled_modules
+from seqsync.torch._models.counts import compiled_modules
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.semantics import tracebacks

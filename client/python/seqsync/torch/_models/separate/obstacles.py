@@ -21,9 +21,9 @@ from seqsync.torch._core.averaging import owners
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
 from seqsync.torch._models import hooks
+from seqsync.torch._models.sending.objects import holders_of
+from seqsync.torch._models.sending.packing import ValueWatch, pack
 from seqsync.torch._models.separate import graph
-from seqsync.torch._models.separate.objects import holders_of
-from seqsync.torch._models.separate.packing import ValueWatch, pack
 from seqsync.torch._models.separate.unsent import UnsentWatch, Write
 from seqsync.torch._models.wrap import Arguments
 

@@ -22,10 +22,10 @@ from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core.consistency.descriptions import describe_batch
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._internals import compat
-from seqsync.torch._models.separate.objects import attribute_names, holders_of
-from seqsync.torch._models.separate.packing import ValueWatch, broadcast, pack
+from seqsync.torch._models.sending.objects import attribute_names, holders_of
+from seqsync.torch._models.sending.packing import ValueWatch, broadcast, pack
+from seqsync.torch._models.sending.values import is_data, is_mutable, refill
 from seqsync.torch._models.separate.unsent import UnsentWatch
-from seqsync.torch._models.separate.values import is_data, is_mutable, refill
 from seqsync.torch._transport.group import Group
 
 Values = dict[str, Any]  # by a path such as "blocks.0.norm -> running_mean"

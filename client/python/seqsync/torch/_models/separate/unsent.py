@@ -22,8 +22,8 @@ from torch import Tensor, nn
 
 from seqsync import _packages
 from seqsync.torch._internals import compat
-from seqsync.torch._models.separate import objects
-from seqsync.torch._models.separate.values import CONTAINERS, is_data, is_scalar
+from seqsync.torch._models.sending import objects
+from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_scalar
 
 _ITEMS_MAX = 1024  # that are read of one variable; of larger containers, only the length is
 _LIBRARIES = _packages.UNWATCHED_GLOBALS | sys.stdlib_module_names

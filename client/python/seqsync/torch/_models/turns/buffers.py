@@ -18,7 +18,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._core.containers import SCALARS
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
-from seqsync.torch._models.separate.packing import broadcast, pack
+from seqsync.torch._models.sending.packing import broadcast, pack
 from seqsync.torch._transport.group import Group
 
 _COPIED_ELEMENTS = 1 << 16  # larger buffers are constants, as a rule

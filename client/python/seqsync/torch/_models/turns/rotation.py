@@ -27,7 +27,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
-from seqsync.torch._models.separate.packing import broadcast, pack
+from seqsync.torch._models.sending.packing import broadcast, pack
 from seqsync.torch._models.turns import checks, collectives, wrappers
 from seqsync.torch._models.turns.adapter import Turn, adapters_for, naming_owner, process
 from seqsync.torch._models.turns.buffers import Buffers

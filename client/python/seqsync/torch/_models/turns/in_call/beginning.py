@@ -18,8 +18,8 @@ from seqsync.torch._core.averaging import experts
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs, as_arguments, by_name
+from seqsync.torch._models.cost import Cost
 from seqsync.torch._models.module_tree import has_stack
-from seqsync.torch._models.separate.cost import Cost
 from seqsync.torch._models.turns.in_call import holding, relay, request
 from seqsync.torch._models.turns.in_call.relay import CallInTurns
 from seqsync.torch._models.turns.in_call.short.limits import Fit, Limits

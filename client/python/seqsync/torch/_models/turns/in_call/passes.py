@@ -22,7 +22,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.runtime import History
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.separate.packing import Packed, broadcast, pack
+from seqsync.torch._models.sending.packing import Packed, broadcast, pack
 from seqsync.torch._models.turns.adapter import Turn, naming_owner, process
 from seqsync.torch._models.turns.in_call import contents, gradients, local_gradients, own_device
 from seqsync.torch._models.turns.in_call.gradients import Grads, Outputs

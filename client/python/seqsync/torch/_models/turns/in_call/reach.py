@@ -28,8 +28,8 @@ from torch import Tensor, nn
 from seqsync import _packages
 from seqsync.torch._core.containers import SCALARS
 from seqsync.torch._internals import compat
-from seqsync.torch._models.separate import objects
-from seqsync.torch._models.separate.values import CONTAINERS, is_data, is_mutable
+from seqsync.torch._models.sending import objects
+from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable
 from seqsync.torch._models.turns.in_call import contents
 from seqsync.torch._models.turns.in_call.contents import Names
 

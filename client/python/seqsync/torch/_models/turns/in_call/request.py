@@ -16,7 +16,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.separate.packing import Packed, broadcast, is_dense, pack
+from seqsync.torch._models.sending.packing import Packed, broadcast, is_dense, pack
 from seqsync.torch._models.turns.in_call import contents, logits, own_device
 from seqsync.torch._models.turns.in_call.frozen import FrozenWeights
 from seqsync.torch._models.turns.in_call.gradients import Grads

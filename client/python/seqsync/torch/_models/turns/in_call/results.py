@@ -16,8 +16,8 @@ from torch import Tensor
 
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core.averaging.owners import full_shape
-from seqsync.torch._models.separate import own_logits
-from seqsync.torch._models.separate.packing import pack
+from seqsync.torch._models.sending import own_logits
+from seqsync.torch._models.sending.packing import pack
 from seqsync.torch._models.turns.in_call import contents, logits
 from seqsync.torch._models.turns.in_call.inner_outputs import InnerOutputs, find_inner
 from seqsync.torch._models.turns.in_call.logits.tensor import LARGE_BYTES

@@ -25,7 +25,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.consistency.descriptions import describe_batch
 from seqsync.torch._internals import compat
-from seqsync.torch._models.separate.packing import pack
+from seqsync.torch._models.sending.packing import pack
 from seqsync.torch._models.turns.in_call import contents, own_device, weight_access
 from seqsync.torch._models.turns.in_call.contents import Edit, Key
 from seqsync.torch._models.turns.in_call.reach import Reach, mutables_in

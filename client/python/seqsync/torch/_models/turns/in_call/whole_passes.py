@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from seqsync.torch._models.separate.packing import Packed
+from seqsync.torch._models.sending.packing import Packed
 from seqsync.torch._models.turns.in_call.gradients import Grads
 from seqsync.torch._models.turns.in_call.passes import ForwardResult, Graph, Passes
 from seqsync.torch._models.turns.in_call.request import Request

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-from seqsync.torch._models.separate.cost import AssumedTransformer
+from seqsync.torch._models.cost import AssumedTransformer
 from seqsync.torch._models.turns.in_call.short import head
 from seqsync.torch._models.turns.in_call.short.tokens import Sizes, TokenCounts
 from seqsync.torch._sharded.call import SplitCall

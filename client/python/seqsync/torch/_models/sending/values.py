@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._core.containers import SCALARS
-from seqsync.torch._models.separate.packing import can_send, is_dense
+from seqsync.torch._models.sending.packing import can_send, is_dense
 
 CONTAINERS = list, tuple, dict, set, frozenset, deque
 _OTHER_SCALARS = numbers.Number, str, bytes, np.generic, enum.Enum, torch.dtype

@@ -1,0 +1,7 @@
+"""Lets other ranks compute the call of one rank, its owner. Turns and "separate" both use it.
+
+    packing.py     takes the tensors out of any value, and sends the value
+    objects.py     finds the objects whose attributes are the state of a model
+    values.py      says which of those attributes can be sent
+    own_logits.py  lets the owner compute its logits alone
+"""
