@@ -62,7 +62,7 @@ FOREIGN = {
     "torch._models.turns.collectives": "_getframe",
     "torch._models.frameworks": "_is_accelerate_prepared",
     "integrations.collectives": "_getframe",
-    "integrations.split": "_metrics",
+    "integrations.turns": "_metrics",
     "integrations.lightning": "_accelerator_connector",
     "integrations.accelerate": "_is_accelerate_prepared",
     "torch._core.attention": "_replace",
@@ -140,7 +140,7 @@ def import_faults(module, tree):
                     yield f"imports the private name {name}"
         elif name != target and within(module, "integrations"):
             allowed = ["errors", "_option_variables", "_packages", "_patches", "integrations"]
-            if within(module, "integrations.split"):  # it tells the turns what a framework does
+            if within(module, "integrations.turns"):  # it tells the turns what a framework does
                 allowed += ["torch._models.turns", "torch._core.streams"]
             if not (target == "torch" or within(target, *allowed)):
                 yield f"imports {name}, which is not public"

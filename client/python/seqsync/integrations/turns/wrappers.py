@@ -11,7 +11,7 @@ from typing import Any
 
 from seqsync import _patches
 from seqsync.integrations import versions
-from seqsync.integrations.split.session import SplitRun
+from seqsync.integrations.turns.session import SplitRun
 
 Method = Callable[..., Any]
 
