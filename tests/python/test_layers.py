@@ -73,7 +73,7 @@ FOREIGN = {
     "torch._sharded.interop.xformers": "_bias _subtensor",
     "torch._models.transformers.own_function": "_attn_implementation",
     "torch._models.transformers.generation": "_is_stateful _get_stopping_criteria",
-    "torch._samples.attention": "_diffusers_flash_attn_3 _flash_attn_forward",
+    "torch._samples.attention_kernels": "_diffusers_flash_attn_3 _flash_attn_forward",
     "torch._transport.job": "_fields",
     "torch._transport.watch": "_exit",
     "_launching.supervisor": "_exit",

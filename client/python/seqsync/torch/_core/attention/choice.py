@@ -1,4 +1,4 @@
-"""How the attention calls of one kind run. `attention.py` decides that once in a step."""
+"""How the attention calls of one kind run. `routing.py` decides that once in a step."""
 
 from __future__ import annotations
 

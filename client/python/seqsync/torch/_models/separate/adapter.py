@@ -44,7 +44,7 @@ from seqsync.torch._models.separate.subgroups import Subgroups
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 
 
-class _OwnCall(NamedTuple):
+class _RankCall(NamedTuple):
     """The call that this rank's script has made."""
 
     module: nn.Module
@@ -139,7 +139,7 @@ class SeparateAdapter(Adapter):
         """Has later calls of `module` stay whole, since a split one has shown an `obstacle`."""
         self._trials[path, module.training] = obstacle
 
-    def _describe(self, module: nn.Module, args: Args, kwargs: Kwargs) -> _OwnCall:
+    def _describe(self, module: nn.Module, args: Args, kwargs: Kwargs) -> _RankCall:
         path = next(name for name, x in self.context.module.named_modules() if x is module)
         inputs = by_name(module.forward, args, kwargs)
         obstacle = (
@@ -156,9 +156,9 @@ class SeparateAdapter(Adapter):
             except UnsupportedError as error:
                 obstacle = str(error)
         sizes = cost.Inputs.of(path, tensors_of(inputs))
-        return _OwnCall(module, path, args, kwargs, sizes, packed, obstacle)
+        return _RankCall(module, path, args, kwargs, sizes, packed, obstacle)
 
-    def _run_step(self, own: _OwnCall) -> Wrapping:
+    def _run_step(self, own: _RankCall) -> Wrapping:
         """Runs the calls of all ranks, in a step that carries the gradient buckets. Collective."""
         self.subgroups.prepare()
         group = self.context.runtime.group
@@ -177,7 +177,7 @@ class SeparateAdapter(Adapter):
                     self._has_trained = True
         return result
 
-    def _plan(self, own: _OwnCall) -> list[range]:
+    def _plan(self, own: _RankCall) -> list[range]:
         """Returns the subgroup that computes the call of each rank. Collective."""
         runtime = self.context.runtime
         group = runtime.group
@@ -197,7 +197,7 @@ class SeparateAdapter(Adapter):
         planned = plan.plan(runtime.jobs.current, group, costs, self.context.speeds, runtime.device)
         return self.subgroups.admit(planned)
 
-    def _run_with_others(self, own: _OwnCall, planned: list[range], owners: list[int]) -> Wrapping:
+    def _run_with_others(self, own: _RankCall, planned: list[range], owners: list[int]) -> Wrapping:
         """Takes part in the split calls of `owners`, and returns the result of this rank's call."""
         assert own.packed
         runtime = self.context.runtime
@@ -222,7 +222,7 @@ class SeparateAdapter(Adapter):
             outputs = list(map(delay_buckets, outputs))
         return packed.unpack(outputs)
 
-    def _run_whole(self, own: _OwnCall) -> Wrapping:
+    def _run_whole(self, own: _RankCall) -> Wrapping:
         key = own.path, own.module.training
         trial = None
         if own.obstacle:

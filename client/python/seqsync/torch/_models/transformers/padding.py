@@ -88,7 +88,7 @@ def run(
     treatment = _choose(call, model, inputs, hints)
     if treatment < Treatment.SKIP_ADDED:
         return (yield from forward(treatment))
-    snapshot = _Snapshot(model, inputs)
+    snapshot = _SavedValues(model, inputs)
     flops = call.flops.copy()
     logged = operand_log.active.log.entries if operand_log.active.log else []
     earlier_operators = len(logged)
@@ -240,7 +240,7 @@ def _kind_of_call(model: nn.Module, inputs: Inputs) -> Hashable:
     return model.training, *given
 
 
-class _Snapshot:
+class _SavedValues:
     """The random streams and the buffers before a model runs, so that it can start again.
 
     Spectral norms, batch norms and dynamic rotary embeddings change their buffers. Only small

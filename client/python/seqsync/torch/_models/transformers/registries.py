@@ -19,7 +19,7 @@ from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
 from seqsync import _patches
 from seqsync.torch._internals import compat
-from seqsync.torch._models.transformers import attention, handles
+from seqsync.torch._models.transformers import attention_functions, handles
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.operators import Function
@@ -39,7 +39,7 @@ def replace(
     """
     kinds = {"eager": "eager"}
     for name, function in list(ALL_ATTENTION_FUNCTIONS.items()):
-        if kind := attention.kind_of(function):
+        if kind := attention_functions.kind_of(function):
             kinds[name] = kind
             new = functools.partial(_attend_or_trace, attend, kind, name, function)
             stack.enter_context(_patches.registry_entry(ALL_ATTENTION_FUNCTIONS, name, new))
@@ -56,8 +56,11 @@ def replace(
 
 def _is_known_eager(function: Function) -> bool:
     """An unknown function is never planned, and its results may have any shapes."""
-    source = attention._unwrapped(function)
-    return isinstance(source, FunctionType) and attention._recognize("eager", source) is not None
+    source = attention_functions._unwrapped(function)
+    return (
+        isinstance(source, FunctionType)
+        and attention_functions._recognize("eager", source) is not None
+    )
 
 
 @compat.never_begins_graph
@@ -90,7 +93,7 @@ def _fits_node(value: object) -> bool:
 
 def _example_result(
     kind: str, name: str, handle: Tensor, /, *args: Any, **kwargs: Any
-) -> attention.Result:
+) -> attention_functions.Result:
     """Returns results of the right shapes. The products give them the dtype of autocast."""
     query, key, value = args[:3]
     weights = query @ key[:, :1].mT.to(query.dtype)

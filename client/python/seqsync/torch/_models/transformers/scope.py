@@ -28,7 +28,7 @@ from torch.nn import functional as F
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Hints
-from seqsync.torch._models.transformers import attention, mask, registries
+from seqsync.torch._models.transformers import attention_functions, mask, registries
 from seqsync.torch._models.transformers.generation import cached_attention
 from seqsync.torch._models.transformers.padding import Treatment, option
 from seqsync.torch._plan.mask import is_window
@@ -253,8 +253,8 @@ def _active() -> tuple[SplitCall, Pass] | None:
 
 @compat.uncompiled
 def _attention(
-    kind: str, original: attention.Function, module: nn.Module, *args: Any, **kwargs: Any
-) -> attention.Result:
+    kind: str, original: attention_functions.Function, module: nn.Module, *args: Any, **kwargs: Any
+) -> attention_functions.Result:
     """Stands for the attention function `original`, which runs if the call cannot be planned."""
     active = _active()
     if active is None:
@@ -266,11 +266,15 @@ def _attention(
             return result
     original_tokens = shared.original_tokens if shared.samples else None
     if not shared.needs_weights:
-        result = attention.planned(call, kind, original, module, args, kwargs, original_tokens)
+        result = attention_functions.planned(
+            call, kind, original, module, args, kwargs, original_tokens
+        )
         if result:
             return result
     if kind == "flash" and original_tokens:
-        kwargs |= attention.joined_documents(original, module, args, kwargs, original_tokens)
+        kwargs |= attention_functions.joined_documents(
+            original, module, args, kwargs, original_tokens
+        )
     return original(module, *args, **kwargs)
 
 

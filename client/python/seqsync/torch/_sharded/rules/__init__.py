@@ -6,7 +6,6 @@ arguments, so that PyTorch raises the error that it would raise in one process.
 """
 
 from seqsync.torch._sharded.rules import (  # noqa: F401
-    attention,
     concatenation,
     convolution,
     flex,
@@ -22,6 +21,7 @@ from seqsync.torch._sharded.rules import (  # noqa: F401
     reductions,
     resampling,
     rows,
+    sdpa,
     shapes,
     windows,
 )

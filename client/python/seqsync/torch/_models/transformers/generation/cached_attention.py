@@ -7,7 +7,7 @@ import functools
 import torch
 from torch import Tensor, nn
 
-from seqsync.torch._models.transformers import attention
+from seqsync.torch._models.transformers import attention_functions
 from seqsync.torch._models.transformers.generation import cache
 from seqsync.torch._models.transformers.mask import (
     Builder,
@@ -27,15 +27,15 @@ from seqsync.torch._sharded.tensor import SplitTensor, defer, full_tensor
 
 
 def attend(
-    kind: str, original: attention.Function, module: nn.Module, args: Args, kwargs: Kwargs
-) -> attention.Result | None:
+    kind: str, original: attention_functions.Function, module: nn.Module, args: Args, kwargs: Kwargs
+) -> attention_functions.Result | None:
     """Returns the result of `original`, or None if it must run itself. Collective."""
-    arguments = attention.bind(original, module, args, kwargs)
+    arguments = attention_functions.bind(original, module, args, kwargs)
     k = cache.shards_of(arguments.key)
     v = cache.shards_of(arguments.value)
     if k is None or v is None:
         return None
-    options = attention.supported_options(k.call, kind, original, module, arguments)
+    options = attention_functions.supported_options(k.call, kind, original, module, arguments)
     if options is None or options.pop("dropout"):
         return None
     mask = _flash_mask(arguments, k) if kind == "flash" else _dense_mask(kind, arguments, k)
@@ -49,7 +49,10 @@ def attend(
     shape = (*query.shape[:-1], k.shape[TOKENS])
     template = k.local.new_empty(0, dtype=query.dtype)
     weights = defer(
-        k.call, template, shape, lambda: attention.weights_of(original, module, args, kwargs)
+        k.call,
+        template,
+        shape,
+        lambda: attention_functions.weights_of(original, module, args, kwargs),
     )
     return output, weights
 
@@ -69,7 +72,9 @@ def defer_mask(call: SplitCall, kind: str, builder: Builder, options: MaskArgume
     return deferred
 
 
-def _dense_mask(kind: str, arguments: attention.Arguments, k: SplitTensor) -> LocalMask | None:
+def _dense_mask(
+    kind: str, arguments: attention_functions.Arguments, k: SplitTensor
+) -> LocalMask | None:
     """Returns this rank's part of a mask of [samples, heads, queries, keys], if it is one."""
     tokens = arguments.query.shape[TOKENS]
     columns = local_columns(k)
@@ -89,7 +94,7 @@ def _dense_mask(kind: str, arguments: attention.Arguments, k: SplitTensor) -> Lo
     return lambda queries: rows[:, :, queries].index_select(-1, columns)
 
 
-def _flash_mask(arguments: attention.Arguments, k: SplitTensor) -> LocalMask | None:
+def _flash_mask(arguments: attention_functions.Arguments, k: SplitTensor) -> LocalMask | None:
     """Returns the mask that FlashAttention derives from the padding and the window."""
     samples, _, keys, _ = k.shape
     tokens = arguments.query.shape[TOKENS]
@@ -121,7 +126,7 @@ def _flash_mask(arguments: attention.Arguments, k: SplitTensor) -> LocalMask | N
     return local_mask
 
 
-def _may_be_packed(arguments: attention.Arguments) -> bool:
+def _may_be_packed(arguments: attention_functions.Arguments) -> bool:
     if arguments.mask is not None:  # transformers then ignores documents
         return False
     if "cu_seq_lens_q" in arguments.options:

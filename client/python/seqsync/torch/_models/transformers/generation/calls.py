@@ -29,7 +29,7 @@ from seqsync.torch._models import agreement, split_call, unsplit_call
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.family import Family, Hints
-from seqsync.torch._models.transformers import attention, mask, padding, registries
+from seqsync.torch._models.transformers import attention_functions, mask, padding, registries
 from seqsync.torch._models.transformers.generation import cache as kv
 from seqsync.torch._models.transformers.generation import cached_attention
 from seqsync.torch._models.transformers.scope import batch_shape
@@ -141,8 +141,8 @@ def _decode(
 
 @compat.uncompiled
 def _attention(
-    kind: str, original: attention.Function, module: nn.Module, *args: Any, **kwargs: Any
-) -> attention.Result:
+    kind: str, original: attention_functions.Function, module: nn.Module, *args: Any, **kwargs: Any
+) -> attention_functions.Result:
     result = cached_attention.attend(kind, original, module, args, kwargs)
     return result or original(module, *_plain(args), **_plain(kwargs))
 

@@ -134,7 +134,7 @@ def _prefers_plan(kernel: KernelCall, heads: int) -> bool:
     return planned.is_preferred(call, heads)
 
 
-class _OwnCall(ScriptAttention):
+class _FlashCall(ScriptAttention):
     """The script's call of FlashAttention, on other operands."""
 
     def __init__(self, kernel: KernelCall, arguments: _Arguments, window: Window) -> None:
@@ -219,7 +219,7 @@ def _by_plan(kernel: KernelCall, arguments: _Arguments, window: Window) -> Tenso
         "dropout": arguments.get("dropout_p", 0),
         "softcap": max(arguments.get("softcap") or 0, 0) or None,
         "alibi_slopes": slopes,
-        "script": _OwnCall(kernel, arguments, window),
+        "script": _FlashCall(kernel, arguments, window),
         "sinks": full_tensor(arguments.get("learnable_sink")),
     }
     operands = _unpack(arguments)

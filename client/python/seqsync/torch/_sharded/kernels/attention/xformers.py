@@ -72,7 +72,7 @@ def _attention(kernel: KernelCall) -> object:
     return wrap_results(kernel, split, run_local(kernel, split, **changes))
 
 
-class _OwnCall(ScriptAttention):
+class _XformersCall(ScriptAttention):
     """The script's call, on other operands."""
 
     def __init__(self, kernel: KernelCall, mask: Bias, bounds: Sequence[int] | None) -> None:
@@ -125,7 +125,7 @@ def _by_plan(kernel: KernelCall, mask: Bias) -> Tensor | None:
     operands = [x.tensor.unsqueeze(2).flatten(2, -2) for x in kernel.operands.values()]
     options = {"scale": arguments.get("scale"), "dropout": arguments["dropout_p"]}
     window = _PLANNED_MASKS[mask.name]
-    script = _OwnCall(kernel, mask, bounds)
+    script = _XformersCall(kernel, mask, bounds)
     out = planned.self_attention(call, operands, window, bounds, script=script, **options)
     return None if out is None else out.reshape(*q.shape[:-1], -1)
 

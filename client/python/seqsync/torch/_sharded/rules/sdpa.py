@@ -81,7 +81,7 @@ def attention(op: Op) -> object:
     return _by_labels(op, q, k, v, mask, options)
 
 
-class _OwnCall(Sdpa):
+class _SdpaCall(Sdpa):
     """The script's call, with its options but for the mask."""
 
     def __init__(self, op: Op, options: _Options, has_dense_mask: bool) -> None:
@@ -110,7 +110,7 @@ def _by_plan(
         return None
     keys = keys_of(op.call, mask, q.shape[TOKENS], causal=bool(options.get("is_causal")))
     dropout = options.get("dropout_p") or 0
-    script = _OwnCall(op, options, has_dense_mask=mask is not None)
+    script = _SdpaCall(op, options, has_dense_mask=mask is not None)
     return attend(
         op.call, q, k, v, keys, script=script, scale=options.get("scale"), dropout=dropout
     )
