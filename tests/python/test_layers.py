@@ -35,6 +35,8 @@ IMPORTS = {
     "torch._models.transformers.own_function": "torch._plan torch._core torch._kernels "
     "torch._sharded",
     "torch._models.model_state": "torch._core torch._transport.group torch._transport.parts",
+    "torch._models.parallelize": "integrations.accelerate integrations.trainer torch._plan "
+    "torch._core",
     "torch._models.turns.in_call": "torch._core torch._sharded torch._transport.group "
     "torch._transport.memory torch._transport.parts",
     "torch._models": "torch._internals.dynamo torch._plan torch._core torch._sharded "
@@ -92,7 +94,13 @@ CIRCLES = [
             # The files above call these, which take such a tensor or call.
             "moves operators semantics.foreign semantics.subscripts"
         ).split()
-    }
+    },
+    # `parallelize` hands a trainer or an accelerator to its integration, which uses the public API.
+    {
+        "torch.__init__",
+        "torch._models.parallelize",
+        *(f"integrations.{name}" for name in ("accelerate", "generation", "trainer", "trl")),
+    },
 ]
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 
@@ -111,6 +119,9 @@ def imports(tree):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield from (f"{'.' * node.level}{node.module}.{alias.name}" for alias in node.names)
+        elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module"):
+            names = (x.value for x in node.args[:1] if isinstance(x, ast.Constant))
+            yield from (name for name in names if within(name, "seqsync"))
 
 
 def import_faults(module, tree):
@@ -285,6 +296,7 @@ def test_a_broken_rule_is_found(module, line, fault):
         "import seqsync.torch._core.runtime",
         "if TYPE_CHECKING:\n    from seqsync.torch._core.runtime import Runtime",
         "def f():\n    from seqsync.torch._core import runtime",
+        "importlib.import_module('seqsync.torch._core.runtime')",
     ],
 )
 def test_a_circle_of_imports_is_found(line):

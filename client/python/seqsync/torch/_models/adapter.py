@@ -29,6 +29,8 @@ from torch import Tensor, nn
 
 from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.torch._core.consistency import replicas
+from seqsync.torch._core.consistency.handshakes import Intent
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._internals import compat
 from seqsync.torch._models import (
@@ -514,6 +516,19 @@ class Adapter(AdapterState):
                 with patched(self, "was_asked", self.was_asked):
                     self.is_frozen = not has_graph(call_on_copies(module, args, kwargs))
         return not self.is_frozen
+
+
+def install_adapter(adapter: Adapter, is_elastic: bool) -> None:
+    context = adapter.context
+    model = context.module
+    if adapter.samples_differ:
+        replicas.check_not_lazy(model, "ranks that have different samples")
+    adapter.install()
+    if not is_elastic:
+        # After this first handshake, a rank that calls a submodule alone is noticed.
+        adapter.reads.serve(Intent.CONTINUE)
+    if not hasattr(model, "no_sync"):
+        vars(model)["no_sync"] = context.no_sync
 
 
 def _pickled_attributes(attributes: dict[str, object]) -> dict[str, object]:

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import importlib
 import sys
 from typing import Any, Literal, TypeVar
 
 from torch import nn
 
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.torch._core.consistency import replicas
-from seqsync.torch._core.consistency.handshakes import Intent
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import private_names
-from seqsync.torch._models.adapter import Adapter
+from seqsync.torch._models.adapter import Adapter, install_adapter
 from seqsync.torch._models.memory_options import MemoryOptions
 from seqsync.torch._models.report import Report
 from seqsync.torch._models.separate.adapter import SeparateAdapter
@@ -144,7 +141,9 @@ def parallelize(
         )
     if is_trainer:
         options |= dataclasses.asdict(memory_options)
-        importlib.import_module("seqsync.integrations.trainer").attach(model, **options)
+        from seqsync.integrations import trainer  # which imports transformers
+
+        trainer.attach(model, **options)
         return model
     if not isinstance(model, nn.Module):
         raise Error(
@@ -168,7 +167,9 @@ def parallelize(
     adapter_class = SeparateAdapter if is_separate else Adapter
     install_adapter(adapter_class(context, bool(per_rank_batches)), is_elastic=bool(min_ranks))
     if accelerator is not None:
-        importlib.import_module("seqsync.integrations.accelerate").attach(accelerator, model)
+        from seqsync.integrations import accelerate
+
+        accelerate.attach(accelerator, model)
     return model
 
 
@@ -176,20 +177,6 @@ def _is_trainer(value: object) -> bool:
     """Returns whether `value` is a Trainer of transformers, without importing that library."""
     trainer_class = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
     return trainer_class is not None and isinstance(value, trainer_class)
-
-
-def install_adapter(adapter: Adapter, is_elastic: bool) -> None:
-    context = adapter.context
-    model = context.module
-    if adapter.samples_differ:
-        replicas.check_not_lazy(model, "ranks that have different samples")
-    adapter.install()
-    if (
-        not is_elastic
-    ):  # a first handshake, after which a rank that calls a submodule alone is noticed
-        adapter.reads.serve(Intent.CONTINUE)
-    if not hasattr(model, "no_sync"):
-        vars(model)["no_sync"] = context.no_sync
 
 
 def unsplit(model: nn.Module) -> contextlib.AbstractContextManager[None]:

@@ -18,13 +18,12 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals.private_names import TURNS
-from seqsync.torch._models.adapter import Adapter
+from seqsync.torch._models.adapter import Adapter, install_adapter
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.comparison import Comparison
 from seqsync.torch._models.hooks import count_hooks
 from seqsync.torch._models.memory_options import MemoryOptions
 from seqsync.torch._models.module_tree import has_stack
-from seqsync.torch._models.parallelize import install_adapter
 from seqsync.torch._models.turns import wrappers
 from seqsync.torch._models.turns.in_call import own_device
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
