@@ -510,6 +510,21 @@ def test_a_graph_sees_the_strides_and_identities_of_one_process(ranks):
     ranks(_guards)
 
 
+def _patches_of_dynamo():
+    from torch._dynamo.output_graph import OutputGraph
+
+    original = OutputGraph.call_user_compiler
+    model, reference = pair(_stack())
+    _compare(model, reference)
+    assert OutputGraph.call_user_compiler is original
+    _compare(method(model, backend="eager"), reference)
+    assert explain(model).compiled
+
+
+def test_dynamo_is_patched_only_when_something_is_compiled(ranks):
+    ranks(_patches_of_dynamo)
+
+
 def _missing_name():
     private_names.COMPILE.missing = "torch._dynamo.gone"
     capture.install.cache_clear()

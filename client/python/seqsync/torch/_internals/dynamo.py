@@ -282,13 +282,14 @@ def method_lookup(is_replaced: Callable[[str], bool]) -> list[tuple[object, str,
     return [(variable, "dynamic_getattr", look_up_unless_replaced)]
 
 
-def failure_record() -> list[tuple[object, str, Function]]:
-    """Returns a function that compiles a frame as Dynamo's does, and keeps `failures` current."""
+def compilation_entry(before: Callable[[], None]) -> list[tuple[object, str, Function]]:
+    """Returns a function that calls `before`, compiles a frame, and keeps `failures` current."""
     convert_frame = torch._dynamo.convert_frame
     compile_frame = convert_frame._compile
 
     @functools.wraps(compile_frame)
     def compile_and_record(code: CodeType, *args: Any, **kwargs: Any) -> Any:
+        before()
         failures.pop(code, None)
         try:
             return compile_frame(code, *args, **kwargs)

@@ -272,7 +272,7 @@ CAPTURE = Feature(
         "torch._C": "DisableTorchFunction _dispatch_keys",
         "torch._dynamo": """
         lookup_backend mark_static optimize output_graph.OutputGraph.call_user_compiler
-        source.AttrSource trace_rules.check""",
+        convert_frame._compile source.AttrSource trace_rules.check""",
         "torch._dynamo.guards.GuardBuilder": "CONSTANT_MATCH TYPE_MATCH",
         "torch._dynamo.variables.builder.VariableBuilder": "_wrap wrap_tensor",
         "torch._subclasses": "FakeTensorMode",
@@ -304,7 +304,7 @@ COMPILE = Feature(
         "torch._dispatch.python": "enable_python_dispatcher",
         "torch._dynamo": """
             config.accumulated_recompile_limit config.assume_static_by_default
-            config.patch config.recompile_limit config.suppress_errors convert_frame._compile
+            config.patch config.recompile_limit config.suppress_errors
             exc.Unsupported source.LocalSource symbolic_convert.InstructionTranslatorBase.step
             types.ConvertFrameReturn types.FrameAction types.FrameExecStrategy""",
         "torch._dynamo.guards.GuardBuilder": """

@@ -45,7 +45,7 @@ def run(
     """Calls `module` with `batch`, whose first `positional` inputs go by position. Collective."""
     functions.install()
     functions.follow_checkpoints(module)
-    capture.install()
+    capture.prepare_call(has_tiles=bool(adapter.context.runtime.tile_tokens))
     xformers.install()
     python_functions.install()
     record = adapter.record

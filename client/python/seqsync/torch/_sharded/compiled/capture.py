@@ -29,18 +29,30 @@ from seqsync.torch._sharded.tensor import Sharded
 
 @functools.cache
 def install() -> None:
-    """Without the names for compiled layers, only the graph of `flex_attention` is taken."""
-    _patches.global_hook_warning(compat.has_global_hooks)
+    """Patches Dynamo when it next traces a function. In most scripts, it never does."""
     # It warns now, since without these patches seqsync never sees a call of `flex_attention`.
     can_capture = private_names.CAPTURE.check()
     traced.is_enabled = can_capture and not private_names.COMPILE.missing
     if can_capture and compat.has_version("torch", "2.5"):  # the first with `flex_attention`
-        _patches.graph_capture(dynamo.capture_methods(Sharded, not traced.is_enabled, _take))
-        _patches.graph_capture(dynamo.symbol_search(Sharded))
+        _patches.graph_capture(dynamo.compilation_entry(before=_patch_dynamo))
+    _patches.global_hook_warning(compat.has_global_hooks)
+
+
+def prepare_call(has_tiles: bool) -> None:
+    """Compiled code may reach a checkpoint or a backward pass before Dynamo traces anything new."""
+    install()
+    if traced.is_enabled and (has_tiles or compat.uses_compile()):
+        _patch_dynamo()
+
+
+@functools.cache
+def _patch_dynamo() -> None:
+    """Without the names for compiled layers, only the graph of `flex_attention` is taken."""
+    _patches.graph_capture(dynamo.capture_methods(Sharded, not traced.is_enabled, _take))
+    _patches.graph_capture(dynamo.symbol_search(Sharded))
     if traced.is_enabled:
         _patches.graph_capture(dynamo_nodes.call_methods(_will_take, special_calls.kind_of))
         _patches.graph_capture(dynamo.checkpoint_entry(lambda: running.call is not None))
-        _patches.graph_capture(dynamo.failure_record())
         _patches.graph_capture(dynamo_loops.loop_limit())
         _patches.graph_capture(dynamo.method_lookup(_is_replaced_in_call))
 
