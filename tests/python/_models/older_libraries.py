@@ -22,8 +22,6 @@ from _models import test_diffusion as diffusion
 from seqsync.torch import explain, parallelize
 from seqsync.torch._internals import versions
 
-pytestmark = pytest.mark.thorough
-
 
 def language_model(kind, **options):
     return tiny(kind, use_sliding_window=False, sliding_window=None, **options)

@@ -1,13 +1,16 @@
 """Reads tests/shares.txt, and leaves out the tests of the shares that were not chosen."""
 
+import functools
 import os
 import re
+import zlib
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
 TOP = Path(__file__).parents[3]
+PERIOD = 4  # a thorough test without a line runs with every fourth share
 
 
 class Entry(NamedTuple):
@@ -26,9 +29,14 @@ def entries():
     return [Entry(int(share), int(seconds), test) for share, seconds, test in rows]
 
 
+@functools.cache
+def all_shares():
+    return frozenset(entry.share for entry in entries())
+
+
 def chosen():
     """deploy/test always chooses. Without a choice, pytest runs whatever it is given."""
-    known = {entry.share for entry in entries()}
+    known = all_shares()
     words = os.environ.get("SEQSYNC_TEST_SHARE", "").split()
     if not words or os.environ.get("SEQSYNC_TEST_THOROUGH") == "1":
         return known
@@ -56,12 +64,19 @@ def by_file():
     return files
 
 
+def shares_of_unlisted(name):
+    """The checksum of its name deals a thorough test, so that a new one needs no line."""
+    return range(zlib.crc32(name.encode()) % PERIOD, 1 + max(all_shares()), PERIOD)
+
+
 def select(config, items):
     """Marks the tests that are in a share, and removes those of other shares from `items`."""
     files, wanted = by_file(), chosen()
     kept, left_out = [], []
     for item in items:
         shares = {x.share for x in files.get(file_of(item), []) if x.matches(name_of(item))}
+        if not shares and item.get_closest_marker("thorough"):
+            shares = set(shares_of_unlisted(name_of(item)))
         if shares:
             item.add_marker(pytest.mark.share)
             item.add_marker(pytest.mark.thorough)

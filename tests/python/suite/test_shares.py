@@ -1,4 +1,4 @@
-"""Every test that some runs of CI leave out, or run at a smaller size, is in exactly one share."""
+"""Every test that some runs of CI leave out, or run at a smaller size, is in a share."""
 
 import collections
 
@@ -9,7 +9,7 @@ from suite import shares
 GREATEST_EXCESS = 0.1  # of the costliest share over the mean
 
 
-@pytest.mark.thorough  # alone, it imports most test files
+@pytest.mark.slow  # alone, it imports most test files
 def test_each_line_names_python_tests_that_no_other_line_names(request):
     mistakes = []
     for file, entries in shares.by_file().items():
@@ -52,3 +52,10 @@ def test_the_shares_cost_about_the_same():
         seconds[entry.share] += entry.seconds
     mean = seconds.total() / len(seconds)
     assert max(seconds.values()) <= (1 + GREATEST_EXCESS) * mean, seconds
+
+
+def test_any_four_shares_in_a_row_have_each_unlisted_thorough_test_once():
+    dealt = [set(shares.shares_of_unlisted(f"test_{number}")) for number in range(100)]
+    assert set().union(*dealt) == shares.all_shares()
+    for first in range(len(shares.all_shares()) - 3):
+        assert all(len(each & set(range(first, first + 4))) == 1 for each in dealt)
