@@ -90,7 +90,7 @@ cp "$top/deploy/test" deploy
 ln -s /bin/true deploy/install-deps
 touch tests/python/folder/test_x.py
 printf '%s\n' '# share, CPU seconds, test' '0 1 tests/python/folder/test_x.py::test_c' '1 1 one' '2 1 one_more' \
-    '7 1 tests/python/folder/test_x.py::test_d' >tests/shares.txt
+    '6 1 tests/python/folder/test_x.py::test_d' '7 1 tests/python/folder/test_x.py::test_e' >tests/shares.txt
 unset SEQSYNC_TEST_THOROUGH
 export SEQSYNC_TEST_SHARE=0
 cat >probe <<END
@@ -171,8 +171,8 @@ expect_run 'lint python_lint' all 1 "asan-one asan-one_more build-asan build-rel
 cpu first lint older oldest python_lint release-one release-one_more second style test_a test_b"
 grep -q '^skipped: tsan: share 0 does not have this part' out
 expect_run '' failed 0 'lint python_lint'
-SEQSYNC_TEST_SHARE='1 2 7' expect_run package all 1 "build-fuzz build-release build-tsan check cpu first fuzz lint \
-older oldest package python_lint release-one-full release-one_more-full second style test_a test_b tsan valgrind"
+SEQSYNC_TEST_SHARE='1 6 7' expect_run package all 1 "build-fuzz build-release build-tsan check cpu first fuzz lint \
+older oldest package python_lint release-one-full release-one_more second style test_a test_b tsan valgrind"
 expect_run '' failed 0 package
 
 expect_run test_a quick 1 'build-release check release-one release-one_more style test_a test_b'
