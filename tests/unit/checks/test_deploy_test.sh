@@ -188,7 +188,7 @@ SEQSYNC_TEST_THOROUGH=1 expect_run '' shares 0 \
 SEQSYNC_TEST_SHARE=3 expect_run '' shares 64 ''
 (
     unset SEQSYNC_TEST_SHARE
-    git() { echo 000000e1; } # 14, which leaves 2
+    git() { echo 000000c1; } # 12, which leaves 2
     expect_run '' release 0 'build-release release-one release-one_more-full'
 )
 
