@@ -22,6 +22,7 @@ import pytest
 
 TOP = Path(__file__).resolve().parents[2]
 PAGES = [TOP / "README.md", TOP / "tests/bench/README.md", *sorted(TOP.glob("docs/**/*.md"))]
+PAGES.append(TOP / "client/python/examples/README.md")
 FENCE = re.compile(r"^(?:<!-- test: ([^\n]*) -->\n)?```(\w*)\n(.*?)^```$", re.M | re.S)
 
 
