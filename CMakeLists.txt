@@ -1,5 +1,10 @@
 cmake_minimum_required(VERSION 3.25)
-project(seqsync VERSION 0.5.0 LANGUAGES C)
+project(seqsync VERSION 0.6.0 LANGUAGES C)
+
+# This command comes only with the Python package, and so does its manual page.
+if(SKBUILD)
+    install(FILES deploy/man/seqsync-compare.1 DESTINATION ${SKBUILD_DATA_DIR}/share/man/man1 COMPONENT wheel)
+endif()
 
 # deploy/build-wheel packs the files of another build tree.
 if(SEQSYNC_WHEEL_FROM)

@@ -55,7 +55,7 @@ CALLS_C = "torch._transport", "torch._kernels.native"
 FOREIGN = {
     "torch._models.turns.in_call.short.limits": "_attn_implementation",
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
-    "_global_forward_pre_hooks _join_config _post_forward "
+    "_BaseDataLoaderIter _global_forward_pre_hooks _join_config _post_forward "
     "_engine_run_backward _has_any_global_hook _gradient_checkpointing_func",
     "torch._models.adapter": "_cp_plan",
     "torch._models.compiled_layers": "_z3_leaf",
@@ -80,6 +80,7 @@ FOREIGN = {
     "torch._transport.watch": "_exit",
     "_launching.supervisor": "_exit",
     "run": "_exit",
+    "compare.probe.recorder": "_exit",
     "_waits": "_replace",
 }
 # The only modules that may import each other in a circle, even for types or inside functions.

@@ -59,6 +59,7 @@ def test_the_wheel_has_what_it_needs_and_no_more():
         "lib/libseqsync.so.0",
         "lib/libseqsync-attention.so.0",
     }
+    assert [name for name in files if name.endswith("share/man/man1/seqsync-compare.1")]
     assert not [name for name in files if "examples" in name]
     assert "Tag: py3-none-" in distribution.read_text("WHEEL")
     requires = {line.partition(";")[0] for line in distribution.requires}
@@ -69,6 +70,7 @@ def test_the_wheel_has_what_it_needs_and_no_more():
 def test_the_commands_are_on_the_path(place):
     scripts = Path(sysconfig.get_path("scripts"))
     assert "--max-restarts" in finish(place.start(scripts / "seqsync-run", "--help"))[0]
+    assert "--report" in finish(place.start(scripts / "seqsync-compare", "--help"))[0]
     version = finish(place.start(scripts / "seqsyncd", "--version"))[0]
     assert version == f"seqsyncd {seqsync.__version__}\n"
     assert seqsync.__version__ == importlib.metadata.version("seqsync")

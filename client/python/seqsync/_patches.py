@@ -477,6 +477,26 @@ def after_optimizer_step(notice: Callable[[], None]) -> None:
     register(lambda *_: notice())
 
 
+def training_events(
+    backward: Function,
+    next_batch: Function,
+    enter_autocast: Function,
+    before_update: Function,
+    after_update: Function,
+) -> None:
+    """Lets `seqsync-compare` follow any script. PyTorch has hooks only for optimizers.
+
+    The first three get the original function and its arguments.
+    """
+    torch = sys.modules["torch"]
+    torch.autograd.backward = _around(torch.autograd.backward, backward)
+    framework_methods(torch.utils.data.dataloader._BaseDataLoaderIter, {"__next__": next_batch})
+    framework_methods(torch.autocast, {"__enter__": enter_autocast})
+    optimizers = sys.modules["torch.optim.optimizer"]
+    optimizers.register_optimizer_step_pre_hook(before_update)
+    optimizers.register_optimizer_step_post_hook(after_update)
+
+
 def collective_operators(operators: Iterable[Any], notice: Callable[[], None]) -> object:
     """Calls `notice` before each of these operators of c10d, while the returned library lives.
 

@@ -244,6 +244,10 @@ class Adapter(AdapterState):
         return set(self.context.module.modules()).difference(self.roots)
 
     @staticmethod
+    def of_process() -> list[Adapter]:
+        return list(_adapters)
+
+    @staticmethod
     def containing(modules: list[nn.Module]) -> list[Adapter]:
         """Returns the adapters of the models that contain `modules`, in the order of these."""
         by_module = {x: adapter for adapter in _adapters for x in adapter.context.module.modules()}

@@ -36,6 +36,7 @@ _NETWORK_BYTES = 8 << 20
 _ROUNDS = 3
 
 _known: dict[str, float] = {}  # the classes that this process has measured or been told
+measured: dict[str, float] = {}  # before rounding, for the report of seqsync-compare
 
 
 def complete(given: Speeds, links: Communicators, group: Group, nodes: list[int]) -> Speeds:
@@ -58,7 +59,7 @@ def _agreed(
     """Returns the class of the slowest rank. Later jobs of a process do not measure it again."""
     known = [each for each in group.objects(_known.get(kind)) if each]
     if not known:
-        slowest = min(group.objects(measure()))
+        slowest = measured[kind] = min(group.objects(measure()))
         torch.cuda.empty_cache()  # the script's tensors would pin parts of the probe's blocks
         known = [speed for least, speed in classes.items() if slowest >= least][:1]
     _known[kind] = min(known)

@@ -24,6 +24,7 @@ from seqsync.torch._models.comparison import Comparison
 from seqsync.torch._models.hooks import count_hooks
 from seqsync.torch._models.memory_options import MemoryOptions
 from seqsync.torch._models.module_tree import has_stack
+from seqsync.torch._models.report import Report
 from seqsync.torch._models.turns import wrappers
 from seqsync.torch._models.turns.in_call import own_device
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
@@ -161,6 +162,13 @@ def _check_no_sync_batch_norm(module: nn.Module) -> None:
                 f"the SyncBatchNorm {name} needs the batches of all ranks at once, which turns "
                 "compute one after another; use BatchNorm, or put the layer in eval mode"
             )
+
+
+def reports() -> list[tuple[TurnAdapter, Report]]:
+    """Returns what `explain` says of each model that trains in turns, for seqsync-compare."""
+    adapters = [x for x in Adapter.of_process() if isinstance(x, TurnAdapter)]
+    adapters.sort(key=lambda x: type(x.context.module).__name__)
+    return [(x, x.record.report(x.context.module, x.latest)) for x in adapters]
 
 
 def is_parallelized_by_script(model: nn.Module) -> bool:

@@ -1,0 +1,161 @@
+"""Runs a training command without and with SEQSYNC_SPLIT for a few steps, and compares the runs.
+
+The exit status is 0 if they are the same, 1 if they differ, and 2 if that is undecided.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import NoReturn
+
+from seqsync.compare import files, measures, report, verdict
+from seqsync.compare.runs import CommandRun, Ending, Runner
+from seqsync.compare.verdict import RunVerdict, VerdictKind
+
+_USAGE_STATUS = 64  # argparse's own, 2, means "undecided" here
+_SHOWN_LINES = 15  # of the output of a run that has failed
+
+
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        self.print_usage(sys.stderr)
+        self.exit(_USAGE_STATUS, f"{self.prog}: error: {message}\n")
+
+
+def _parse(arguments: list[str]) -> argparse.Namespace:
+    parser = _Parser(
+        prog="seqsync-compare",
+        usage="%(prog)s --split N [--steps K] [--report FILE] [--timeout SECONDS] -- COMMAND ...",
+        description=__doc__,
+        epilog="example: seqsync-compare --split 4 -- torchrun --nproc-per-node 4 train.py",
+    )
+    add = parser.add_argument
+    add("--split", type=int, required=True, metavar="N", help="the value of SEQSYNC_SPLIT")
+    add("--steps", type=int, default=4, metavar="K", help="optimizer steps of a run (default: 4)")
+    add("--report", type=Path, metavar="FILE", help="also write the result there, as JSON")
+    add(
+        "--timeout",
+        type=int,
+        default=3600,
+        metavar="SECONDS",
+        help="end a run that makes no step for so long (default: 3600)",
+    )
+    add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="with its launcher")
+    options = parser.parse_args(arguments)
+    if options.command[:1] == ["--"]:
+        del options.command[0]
+    for name, least in ("split", 2), ("steps", 1), ("timeout", 1):
+        if (value := getattr(options, name)) < least:
+            parser.error(f"--{name} is {value}, but must be at least {least}")
+    if problem := _problem_of_command(options.command) or _problem_of_report(options.report):
+        parser.error(problem)
+    return options
+
+
+def _problem_of_command(command: list[str]) -> str | None:
+    if not command:
+        return "give the training command after --"
+    program = command[0]
+    if shutil.which(program):
+        return None
+    if re.match(r"\w+=", program):
+        return f"set {program.partition('=')[0]} before seqsync-compare, not after --"
+    return f"{program!r} is no program that can be run; begin with the launcher, such as torchrun"
+
+
+def _problem_of_report(path: Path | None) -> str | None:
+    """The runs take minutes, so this is checked before them."""
+    if path is None:
+        return None
+    is_writable = os.access(path if path.exists() else path.parent, os.W_OK)
+    return None if is_writable and not path.is_dir() else f"--report: cannot write to {path}"
+
+
+def _say(text: str) -> None:
+    print(f"seqsync-compare: {text}", file=sys.stderr, flush=True)
+
+
+def _announce(options: argparse.Namespace) -> None:
+    _say(f"runs the command 2 or 3 times, and ends each run after {options.steps} steps")
+    places = "the working folder"
+    if folders := files.named_folders(options.command):
+        places += f" and {files.listed(folders)}"
+    _say(f"the command may write, replace or resume from files as usual, such as in {places}")
+
+
+def _run(runner: Runner, name: str, split: int | None) -> CommandRun:
+    started = time.time()
+    run = runner.run(name, split)
+    if written := files.written_since(runner.command, started):
+        _say(f"{name}: has written {files.listed(written)}; a later run may resume from that")
+    if not run.is_complete:
+        _say(f"{name}: {run.ending.value}")
+    if run.ending in (Ending.FAILED, Ending.TIMED_OUT):
+        print(_cause(run.output), file=sys.stderr, flush=True)
+    return run
+
+
+def _cause(output: str) -> str:
+    """Returns the lines up to the first exception, since a launcher ends with its own summary."""
+    traceback = output.find("Traceback (most recent call last)")
+    exception = re.compile(r"^(\[rank\d+\]: )?[\w.]+(Error|Exception)\b.*", re.M)
+    if traceback >= 0 and (found := exception.search(output, traceback)):
+        output = output[: found.end()]
+    return "\n".join(f"  | {line}" for line in output.splitlines()[-_SHOWN_LINES:])
+
+
+def _compare(runner: Runner, split: int) -> tuple[RunVerdict, list[CommandRun]]:
+    plain = _run(runner, "plain run", None)
+    if obstacle := verdict.obstacle_of_plain_run(plain):
+        return obstacle, [plain]
+    if (ranks := measures.world_size(plain)) % split:
+        reason = f"--split is {split}, but must divide the number of the command's ranks, {ranks}"
+        if ranks == 1:
+            reason += ". Use a launcher, and on CPUs set ACCELERATE_USE_CPU=true"
+        return RunVerdict(VerdictKind.UNDECIDED, reason), [plain]
+    runs = [plain, _run(runner, "split run", split)]
+    if verdict.judge(*runs).needs_second_run:
+        _say("the runs differ, so a second plain run shows how much the command differs by itself")
+        runs.append(_run(runner, "second plain run", None))
+    return verdict.judge(*runs), runs
+
+
+def _exit_on(number: int, _frame: object) -> NoReturn:
+    """The exception passes through the code that ends the run's processes."""
+    sys.exit(128 + number)
+
+
+def main() -> int:
+    options = _parse(sys.argv[1:])
+    for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+            signal.signal(number, _exit_on)
+    _announce(options)
+    folder = Path(tempfile.mkdtemp(prefix="seqsync-compare-"))
+    runner = Runner(options.command, options.steps, options.timeout, folder, _say)
+    keeps_output = False
+    try:
+        result, runs = _compare(runner, options.split)
+        keeps_output = result.kind is not VerdictKind.SAME
+    except OSError as error:  # such as a script without its first line
+        _say(f"error: {error}")
+        return VerdictKind.UNDECIDED
+    finally:
+        if not keeps_output:
+            shutil.rmtree(folder, ignore_errors=True)
+    if keeps_output:
+        _say(f"the output of each run is in {folder}/*/output.txt")
+    print(f"\n{report.text(result, runs)}")
+    if options.report:
+        contents = report.as_json(result, runs, options.split)
+        options.report.write_text(json.dumps(contents, indent=1) + "\n")
+    return result.kind

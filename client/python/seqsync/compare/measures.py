@@ -1,0 +1,108 @@
+"""The figures of a run, and the differences between two runs, from the records of their ranks."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from dataclasses import dataclass
+
+from seqsync.compare.records import Projection, SplitModel
+from seqsync.compare.runs import CommandRun
+
+PRECISIONS = "bfloat16", "float16", "tf32", "float32"  # from the lowest
+
+
+@dataclass
+class StepOfRun:
+    """One step of a run. Lists have the values of all ranks, one rank after another."""
+
+    batches: int
+    checksums: list[int]
+    learning_rates: list[float]  # each value once
+    weights: Projection
+    gradient: Projection
+    change: Projection
+    seconds: float  # of the slowest rank
+
+
+def steps_of(run: CommandRun) -> list[StepOfRun]:
+    steps = []
+    for index in range(run.steps):
+        ranks = [x.steps[index] for x in run.ranks.values() if index < len(x.steps)]
+        if not run.is_complete and len(ranks) < world_size(run):
+            break
+        rates = [rate for x in ranks for rate in x.learning_rates]
+        steps.append(
+            StepOfRun(
+                batches=sum(x.batches for x in ranks),
+                checksums=[x.checksum for x in ranks],
+                learning_rates=list(dict.fromkeys(rates)),
+                weights=[value for x in ranks for value in x.weights],
+                gradient=[value for x in ranks for value in x.gradient],
+                change=[value for x in ranks for value in x.change],
+                seconds=max(x.seconds for x in ranks),
+            )
+        )
+    return steps
+
+
+def difference(reference: Projection, other: Projection) -> float:
+    """Returns the norm of the difference over that of `reference`. It is NaN if that is."""
+    if len(reference) != len(other):
+        return math.inf
+    norm = math.hypot(*reference)
+    if not math.isfinite(norm):
+        return math.nan
+    distance = math.dist(reference, other)
+    if not math.isfinite(distance) or (distance and not norm):
+        return math.inf
+    return distance / norm if norm else 0.0
+
+
+def common_factor(reference: Projection, other: Projection) -> float | None:
+    """Returns the factor between the two, if it explains nearly all of their difference."""
+    whole = difference(reference, other)
+    if not 0 < whole < math.inf:
+        return None
+    product = sum(a * b for a, b in zip(reference, other, strict=True))
+    factor = product / math.hypot(*reference) ** 2
+    rest = math.dist([factor * value for value in reference], other) / math.hypot(*reference)
+    return factor if rest < whole / 5 else None
+
+
+def have_equal_rates(a: StepOfRun, b: StepOfRun) -> bool:
+    if len(a.learning_rates) != len(b.learning_rates):
+        return False
+    pairs = zip(a.learning_rates, b.learning_rates, strict=True)
+    return all(math.isclose(x, y, rel_tol=1e-6) for x, y in pairs)
+
+
+def world_size(run: CommandRun) -> int:
+    return max((record.world_size for record in run.ranks.values()), default=0)
+
+
+def precision(run: CommandRun) -> str:
+    found = {record.precision for record in run.ranks.values()}
+    return min(found, key=PRECISIONS.index, default="float32")
+
+
+def peak_bytes(run: CommandRun) -> int | None:
+    """A run that has ended early has not reached its peak."""
+    peaks = [record.peak_bytes for record in run.ranks.values()]
+    return max(peaks) if peaks and run.is_complete else None
+
+
+def step_seconds(run: CommandRun) -> float | None:
+    """Returns the median without the first step, which includes the start of the script."""
+    seconds = [step.seconds for step in steps_of(run)[1:]]
+    return statistics.median(seconds) if seconds else None
+
+
+def models_of(run: CommandRun) -> list[SplitModel]:
+    """Returns the models of the rank whose group has split the most batches."""
+    lists = [record.models for record in run.ranks.values()]
+    return max(lists, key=lambda models: sum(x.split_batches for x in models), default=[])
+
+
+def has_other_masks(run: CommandRun) -> bool:
+    return any(model.has_other_masks for x in run.ranks.values() for model in x.models)

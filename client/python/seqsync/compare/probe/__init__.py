@@ -1,0 +1,44 @@
+"""The part of `seqsync-compare` that runs inside the user's processes, in all runs alike.
+
+Launchers load it too, so this file imports no other library. The run without the variable never
+imports `seqsync.torch`.
+
+    recorder.py    follows the steps of this rank, and stops it after the last one
+    projection.py  reduces weights and gradients to a few numbers
+    checksums.py   reduces a batch to one number
+    facts.py       precision, memory, versions, and what seqsync has split
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import random
+from types import ModuleType
+
+from seqsync import _patches
+
+_RANK_VARIABLES = "LOCAL_RANK", "RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"
+
+
+@functools.cache  # In a virtual environment, Python may run a .pth file twice.
+def install() -> None:
+    seed = _seed()
+    random.seed(seed)
+    _patches.after_import("numpy.random", lambda module: module.seed(seed))
+    _patches.after_import("torch", functools.partial(_watch, seed))
+
+
+def _seed() -> int:
+    """The ranks of a script that sets no seed draw different numbers, and so they do here."""
+    ranks = [os.environ.get(name, "") for name in _RANK_VARIABLES]
+    return next((int(rank) for rank in ranks if rank.isdecimal()), 0)
+
+
+def _watch(seed: int, torch: ModuleType) -> None:
+    from seqsync.compare.probe.recorder import StepRecorder
+    from seqsync.compare.records import ProbeRequest
+
+    torch.default_generator.manual_seed(seed)
+    torch.cuda.manual_seed_all(seed)  # which does not start CUDA
+    StepRecorder(ProbeRequest.of_this_process()).install()

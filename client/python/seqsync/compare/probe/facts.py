@@ -1,0 +1,112 @@
+"""What a rank can say of itself: its precision, memory and versions, and what seqsync has split."""
+
+from __future__ import annotations
+
+import gc
+import os
+import platform
+import re
+import sys
+from collections.abc import Collection
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from seqsync.compare.records import RankRecord, SplitModel
+
+_LIBRARIES = (
+    "seqsync torch transformers diffusers accelerate deepspeed peft trl lightning "
+    "pytorch_lightning flash_attn"
+).split()
+_GATHERS_MAX = 3
+
+
+def new_record() -> RankRecord:
+    has_group = dist.is_available() and dist.is_initialized()
+    return RankRecord(
+        rank=dist.get_rank() if has_group else 0,
+        world_size=dist.get_world_size() if has_group else 1,
+        pid=os.getpid(),
+        variable=os.environ.get("SEQSYNC_SPLIT", ""),
+        versions=_versions(),
+        gpu=torch.cuda.get_device_name() if _uses_gpu() else None,
+    )
+
+
+def _uses_gpu() -> bool:
+    return torch.cuda.is_initialized() and torch.cuda.max_memory_allocated() > 0
+
+
+def _versions() -> dict[str, str]:
+    versions = {"python": platform.python_version()}
+    for name in _LIBRARIES:
+        if version := getattr(sys.modules.get(name), "__version__", None):
+            versions[name] = str(version)
+    if _uses_gpu():
+        versions["cuda"] = str(torch.version.cuda or torch.version.hip)
+        if dist.is_available() and dist.is_nccl_available():
+            versions["nccl"] = ".".join(map(str, torch.cuda.nccl.version()))
+    return versions
+
+
+def wait_for_gpu() -> None:
+    if torch.cuda.is_initialized():
+        torch.cuda.synchronize()
+
+
+def update_peak(record: RankRecord) -> None:
+    """Keeps the greatest reading, since a script may reset PyTorch's statistics in each step."""
+    if record.gpu:
+        peak = torch.cuda.max_memory_allocated()
+        record.reserved_bytes = max(record.reserved_bytes or 0, torch.cuda.max_memory_reserved())
+    else:
+        (kibibytes,) = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
+        peak = int(kibibytes) << 10
+    record.peak_bytes = max(record.peak_bytes, peak)
+
+
+def lowest_precision(autocast_types: Collection[torch.dtype]) -> str:
+    """Looks at all weights, since the optimizer has neither frozen ones nor copies in 16 bits."""
+    tensors = [x for x in gc.get_objects() if issubclass(type(x), Tensor)]
+    weights = [x for x in tensors if isinstance(x, nn.Parameter)]
+    types = {*autocast_types, *(x.dtype for x in weights)}
+    if torch.bfloat16 in types:
+        return "bfloat16"
+    if torch.float16 in types:
+        return "float16"
+    has_convolutions = any(x.ndim > 2 for x in weights)
+    return "tf32" if _uses_gpu() and _allows_tf32(has_convolutions) else "float32"
+
+
+def _allows_tf32(has_convolutions: bool) -> bool:
+    products = torch.backends.cuda.matmul
+    cudnn = torch.backends.cudnn
+    if hasattr(cudnn, "conv"):  # PyTorch 2.9; the older switches raise if these have been set
+        in_products = products.fp32_precision == "tf32"
+        in_convolutions = cudnn.conv.fp32_precision == "tf32"
+    else:
+        in_products = products.allow_tf32
+        in_convolutions = cudnn.allow_tf32
+    return bool(in_products or (has_convolutions and in_convolutions))
+
+
+def update_split(record: RankRecord) -> None:
+    """Asks seqsync only if the run has loaded it."""
+    if links := sys.modules.get("seqsync.torch._transport.gpu_links"):
+        record.links = dict(links.measured)
+    if not (turns := sys.modules.get("seqsync.torch._models.turns.adapter")):
+        return
+    record.models = [
+        SplitModel(
+            name=type(adapter.context.module).__name__,
+            split_batches=report.batches.split,
+            whole_batches=report.batches.whole,
+            flops_share=report.split_share,
+            activation_share=report.activation_share,
+            gathers=[tuple(gather) for gather in report.gathers[:_GATHERS_MAX]],
+            has_other_masks=adapter.context.runtime.dropout.has_other_masks,
+        )
+        for adapter, report in turns.reports()
+    ]

@@ -1,0 +1,257 @@
+"""Decides whether the split run has trained as the plain run has, and names what differs.
+
+A split call adds in another order, so it rounds differently. How much that may change a gradient
+follows from the precision, and from how much two plain runs differ.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from seqsync.compare import measures
+from seqsync.compare.measures import StepOfRun, difference
+from seqsync.compare.records import Projection
+from seqsync.compare.runs import CommandRun, Ending
+
+# The relative difference of a gradient that counts as rounding.
+ROUNDING = {"float32": 1e-3, "tf32": 2e-2, "float16": 2e-2, "bfloat16": 1e-1}
+_NOISE_FACTOR = 2  # a limit is at least so many times the difference of two plain runs
+_FAULT_FACTOR = 3  # a difference of so many times its limit is a fault; less is undecided
+_GRADIENT_MAX = 0.25  # greater differences never count as the same, whatever the limit
+_CHANGE_MAX = 0.5
+_START_MAX = 1e-6  # of the initial weights
+
+
+class VerdictKind(enum.IntEnum):
+    """The values are the exit statuses."""
+
+    SAME = 0
+    DIFFERENT = 1
+    UNDECIDED = 2
+
+
+class RunVerdict(NamedTuple):
+    kind: VerdictKind
+    reason: str  # it goes into the report, and so has no paths
+    needs_second_run: bool = False  # a second plain run could change the outcome
+
+
+def _undecided(reason: str) -> RunVerdict:
+    return RunVerdict(VerdictKind.UNDECIDED, reason)
+
+
+def _different(reason: str) -> RunVerdict:
+    return RunVerdict(VerdictKind.DIFFERENT, reason, needs_second_run=True)
+
+
+def obstacle_of_plain_run(plain: CommandRun) -> RunVerdict | None:
+    """Returns why the split run need not even start."""
+    if any(record.variable for record in plain.ranks.values()):
+        return _undecided("the command sets SEQSYNC_SPLIT itself; remove that")
+    return None if plain.ending is Ending.OUT_OF_MEMORY else _obstacle(plain)
+
+
+def _obstacle(run: CommandRun) -> RunVerdict | None:
+    if run.ending is Ending.TIMED_OUT:
+        return _undecided(f"the {run.name} has made no step within --timeout")
+    if run.ending is Ending.OUT_OF_MEMORY:
+        return _undecided(f"the {run.name} has run out of memory in step {run.steps + 1}")
+    if not run.is_complete:
+        return _undecided(f"the {run.name} has failed before the end of step {run.steps + 1}")
+    if not run.steps:
+        return _undecided(
+            f"no optimizer of PyTorch has made a step in the {run.name}. The command must train "
+            "on this machine, with a Python in which seqsync is installed"
+        )
+    if len(run.ranks) < measures.world_size(run):
+        return _undecided(
+            f"only {len(run.ranks)} of {measures.world_size(run)} ranks have made a step on this "
+            "machine; run the command on one node"
+        )
+    return None
+
+
+def judge(plain: CommandRun, split: CommandRun, second: CommandRun | None = None) -> RunVerdict:
+    """`second` is another plain run. Without it, the verdict says whether one is needed."""
+    if plain.ending is Ending.OUT_OF_MEMORY:
+        return _without_plain_run(plain, split)
+    if split.ending is Ending.FINISHED and not split.steps and plain.steps:
+        return _undecided("the split run has ended without a step; it may have resumed")
+    for run in filter(None, (plain, split, second)):
+        if obstacle := _obstacle(run):
+            return obstacle
+    findings = list(_Judge(plain, split, second).findings())
+    if findings:
+        faults = [finding for finding in findings if finding.kind is VerdictKind.DIFFERENT]
+        return (faults or findings)[0]
+    return _nothing_compared(plain, split) or _same(plain, split, second)
+
+
+def _without_plain_run(plain: CommandRun, split: CommandRun) -> RunVerdict:
+    text = f"the plain run has run out of memory in step {plain.steps + 1}"
+    peak = measures.peak_bytes(split)
+    if split.ending is Ending.OUT_OF_MEMORY:
+        return _undecided(f"{text}, and the split run in step {split.steps + 1}; try more ranks")
+    if obstacle := _obstacle(split):
+        return _undecided(f"{text}, and {obstacle.reason}")
+    assert peak is not None
+    return _undecided(
+        f"{text}. The split run fits, with a peak of {peak / 2**30:.3g} GiB. To compare the "
+        "numbers, run this again with shorter samples"
+    )
+
+
+def _nothing_compared(plain: CommandRun, split: CommandRun) -> RunVerdict | None:
+    if not any(x.split_batches and x.flops_share for x in measures.models_of(split)):
+        return _undecided("seqsync has split nothing, so the equal runs show nothing")
+    steps = measures.steps_of(plain)
+    if not any(any(step.gradient) for step in steps):
+        return _undecided("no optimizer has had a gradient other than 0")
+    if not any(any(step.change) for step in steps):
+        return _undecided("no step has changed a weight; raise --steps, or shorten the warm-up")
+    return None
+
+
+def _same(plain: CommandRun, split: CommandRun, second: CommandRun | None) -> RunVerdict:
+    steps = "1 step" if plain.steps == 1 else f"{plain.steps} steps"
+    if second:
+        within = "but two plain runs differ too, and the split run by no more than they allow"
+    else:
+        within = f"up to rounding in {measures.precision(plain)}"
+    return RunVerdict(
+        VerdictKind.SAME, f"the split run has the plain run's weights in {steps}, {within}"
+    )
+
+
+class _Judge:
+    """Compares one aspect after another. Where two plain runs differ, it leaves that aspect out."""
+
+    def __init__(self, plain: CommandRun, split: CommandRun, second: CommandRun | None) -> None:
+        self._plain = measures.steps_of(plain)
+        self._split = measures.steps_of(split)
+        self._second = measures.steps_of(second or plain)
+        self._precision = measures.precision(plain)
+        self._has_other_masks = measures.has_other_masks(split)
+        self._drift = 0.0  # the differences of the earlier steps' changes
+
+    def findings(self) -> Iterator[RunVerdict]:
+        """Yields the causes before their effects."""
+        if finding := self._start():
+            yield finding
+            return
+        yield from self._schedule()
+        steps = zip(self._plain, self._split, self._second, strict=False)
+        for number, (plain, split, second) in enumerate(steps, 1):
+            finding = self._samples(number, plain, split, second)
+            if finding := finding or self._numbers(number, plain, split, second):
+                yield finding
+                return
+
+    def _start(self) -> RunVerdict | None:
+        plain, split, second = (x[0].weights for x in (self._plain, self._split, self._second))
+        if difference(plain, second) > _START_MAX:
+            return _undecided(
+                "two plain runs begin with different weights. The command may resume from what "
+                "an earlier run has written, or draw its weights with a seed of its own choice"
+            )
+        if difference(plain, split) > _START_MAX:
+            return _different("the split run begins with other weights")
+        return None
+
+    def _schedule(self) -> Iterator[RunVerdict]:
+        """These do not depend on rounding or on random numbers."""
+        if len(self._plain) != len(self._second):
+            yield _undecided("two plain runs make different numbers of steps")
+        elif len(self._plain) != len(self._split):
+            counts = f"{len(self._split)}, and the plain run {len(self._plain)}"
+            yield _different(f"the number of steps differs: the split run makes {counts}")
+        steps = zip(self._plain, self._split, self._second, strict=False)
+        for number, (plain, split, second) in enumerate(steps, 1):
+            if plain.batches == second.batches != split.batches:
+                yield _different(
+                    f"the number of steps for the same data differs: step {number} takes "
+                    f"{split.batches} batches in the split run, and {plain.batches} in the plain "
+                    "run"
+                )
+            if measures.have_equal_rates(plain, split):
+                continue
+            if measures.have_equal_rates(plain, second):
+                yield _different(
+                    f"the learning rate of step {number} is {rates_text(split)} in the split run, "
+                    f"and {rates_text(plain)} in the plain run"
+                )
+            else:
+                yield _undecided(f"two plain runs have different learning rates in step {number}")
+
+    def _samples(
+        self, number: int, plain: StepOfRun, split: StepOfRun, second: StepOfRun
+    ) -> RunVerdict | None:
+        if plain.checksums == split.checksums or plain.checksums != second.checksums:
+            return None
+        if self._has_other_masks and number > 1:  # which change all later random numbers
+            return self._other_masks()
+        return _different(f"step {number} has other samples in the split run")
+
+    def _numbers(
+        self, number: int, plain: StepOfRun, split: StepOfRun, second: StepOfRun
+    ) -> RunVerdict | None:
+        # Once the weights differ, so do the gradients.
+        limit = ROUNDING[self._precision] + self._drift
+        self._drift += difference(plain.change, split.change)
+        gradients = plain.gradient, split.gradient, second.gradient
+        changes = plain.change, split.change, second.change
+        # Adam moves a weight by the sign of its gradient, which rounding can flip if it is small.
+        limit_of_change = 1.5 * math.sqrt(limit)
+        finding = self._within(f"the gradient of step {number}", gradients, limit, _GRADIENT_MAX)
+        what = f"the change of the weights in step {number}"
+        finding = finding or self._within(what, changes, limit_of_change, _CHANGE_MAX)
+        if finding and plain.checksums != second.checksums:
+            return _undecided(
+                f"two plain runs have different samples in step {number}; give the data a fixed "
+                "seed. The steps and learning rates are equal"
+            )
+        return finding
+
+    def _within(
+        self, what: str, runs: tuple[Projection, Projection, Projection], limit: float, most: float
+    ) -> RunVerdict | None:
+        plain, split, second = runs
+        found = difference(plain, split)
+        noise = difference(plain, second)
+        if math.isnan(found):
+            return _undecided(f"{what} is not finite in the plain run")
+        if found <= min(max(limit, _NOISE_FACTOR * noise), most):
+            return None
+        if self._has_other_masks:
+            return self._other_masks()
+        if noise > limit and found <= _FAULT_FACTOR * _NOISE_FACTOR * noise:
+            return _undecided(
+                f"two plain runs differ too, by {noise:.2g} in {what}; look for a seed from the "
+                "clock or a generator without one. The steps and learning rates are equal"
+            )
+        factor = measures.common_factor(plain, split)
+        if factor is not None and found > min(_FAULT_FACTOR * limit, most):
+            return _different(f"the scale differs: {what} is {factor:.3g} times the plain run's")
+        if found > _FAULT_FACTOR * limit:
+            return _different(f"{what} differs by {found:.2g} of its norm")
+        advice = "" if self._precision == "float32" else "; compare in float32"
+        return RunVerdict(
+            VerdictKind.UNDECIDED,
+            f"{what} differs by {found:.2g} of its norm, which is much for rounding in "
+            f"{self._precision}, but little for a fault{advice}",
+            needs_second_run=True,
+        )
+
+    def _other_masks(self) -> RunVerdict:
+        return _undecided(
+            "dropout draws other masks in the split run, as another seed would. The steps and "
+            "learning rates are equal. To compare the weights, set the model's dropout to 0"
+        )
+
+
+def rates_text(step: StepOfRun) -> str:
+    rates = [f"{rate:.6g}" for rate in step.learning_rates]
+    return ", ".join(rates if len(rates) <= 2 else [rates[0], "...", rates[-1]]) or "none"

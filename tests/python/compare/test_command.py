@@ -1,0 +1,183 @@
+"""seqsync-compare on real runs of trainer.py."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+from launch_support import until
+
+TRAINER = Path(__file__).with_name("trainer.py")
+MOCK_GPUS = Path(__file__).parents[1] / "mock_gpu/run"
+COMPARE = sys.executable, "-m", "seqsync.compare"
+TORCHRUN = sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"
+
+
+@pytest.fixture
+def start(place):
+    def start_compare(*command, options=(), under=()):
+        place.environment |= {"OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu", "TOKEN": "a-secret"}
+        options = "--split=2", "--steps=3", "--report=report.json", *options
+        return place.start(*under, *COMPARE, *options, "--", *command)
+
+    return start_compare
+
+
+@pytest.fixture
+def finish(place):
+    """Returns the output on one line, and checks that no process is left."""
+
+    def finish_compare(process, status):
+        output, progress = (text.decode() for text in process.communicate(timeout=600))
+        logs = [path.read_text() for path in place.tmp.glob("seqsync-compare-*/*/output.txt")]
+        assert process.returncode == status, "\n".join([progress, output, *logs])
+        assert place.processes() == []
+        for folder in re.findall(r"output of each run is in (\S+)/\*/", progress):
+            shutil.rmtree(folder)
+        return " ".join(f"{progress} {output}".split())
+
+    return finish_compare
+
+
+@pytest.fixture
+def compare(start, finish):
+    return lambda *options, status: finish(start(sys.executable, TRAINER, *options), status)
+
+
+def report_in(place):
+    return json.loads((place.folder / "report.json").read_text())
+
+
+@pytest.mark.slow
+def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place):
+    (place.folder / "out").mkdir()
+    (place.folder / "out/old.txt").write_text("the user's")
+    output = compare("save", "--out=out", status=0)
+    assert "SAME: the split run has the plain run's weights in 3 steps" in output
+    assert "split run: step 3 of 3" in output and "second plain run" not in output
+    assert "1 0.001, 0.002 2 batches, same" in output
+    assert "Sequential: 6 of 6 batches were split, with 100% of their FLOPs" in output
+    assert "such as in the working folder and out" in output
+    assert "plain run: has written out/step-1.txt, out/step-2.txt" in output
+    assert {x.name for x in place.folder.glob("out/*")} >= {"old.txt", "step-1.txt", "step-2.txt"}
+
+    report = report_in(place)
+    assert (report["verdict"], report["ranks"], report["gpus"]) == ("same", 2, [])
+    assert report["versions"].keys() >= {"seqsync", "torch", "python"}
+    plain, split = report["runs"]
+    assert plain["peak_bytes"] > 0 and split["step_seconds"] > 0
+    assert [0 < step["gradient_difference"] < 1e-5 for step in split["steps"]] == [True] * 3
+    assert not re.search("/|trainer|a-secret", json.dumps(report))
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "fault, text",
+    [
+        ("steps", "number of steps for the same data differs: step 1 takes 4 batches"),
+        ("rate", "learning rate of step 1 is 0.003, 0.002 in the split run, and 0.001, 0.002"),
+        ("scale", "the scale differs: the gradient of step 1 is 2 times the plain run's"),
+        ("sample", "step 2 has other samples in the split run"),
+    ],
+    ids=["steps", "rate", "scale", "sample"],
+)
+def test_a_planted_fault_is_named(compare, place, fault, text):
+    assert text in compare(fault, status=1).partition("DIFFERENT: ")[2]
+    assert len(report_in(place)["runs"]) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", ["fsdp", "zero", "lora", "bf16"])
+def test_other_ways_to_train_are_the_same(compare, place, kind):
+    output = compare(kind, status=0)
+    assert f"up to rounding in {'bfloat16' if kind == 'bf16' else 'float32'}" in output
+    assert [step["batches"] for step in report_in(place)["runs"][1]["steps"]] == [2, 2, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_other_dropout_masks_leave_it_undecided(compare):
+    assert "UNDECIDED: dropout draws other masks" in compare("dropout", status=2)
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_a_plain_run_without_memory_is_a_result(compare, place):
+    output = compare("memory", status=2)
+    assert re.search(r"out of memory in step 1\. The split run fits, with a peak of 0\.\d", output)
+    assert "shorter samples" in output
+    assert [run["ending"] for run in report_in(place)["runs"]] == ["out of memory", "stopped"]
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_gpus_and_their_links_are_reported(start, finish, place):
+    output = finish(start(*TORCHRUN, TRAINER, "cuda", "bf16", under=[MOCK_GPUS]), 0)
+    assert "peak GPU memory of the fullest rank" in output
+    report = report_in(place)
+    assert ["H100" in name for name in report["gpus"]] == [True, True]
+    assert report["link_bytes_per_second"]["local"] > 0
+    assert report["versions"].keys() >= {"cuda", "nccl"}
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_ctrl_c_ends_ranks_that_ignore_sigterm(start, finish, place):
+    process = start(sys.executable, TRAINER, "hang")
+    until(lambda: list(place.tmp.glob("*/plain-run/rank-*.json")), "the first step")
+    process.send_signal(signal.SIGINT)
+    finish(process, 130)
+
+
+def test_a_failing_command_shows_its_error_and_leaves_no_process(start, finish, place):
+    output = finish(start("sh", "-c", "setsid sleep 1000 & echo no such data set; exit 3"), 2)
+    assert "| no such data set" in output
+    assert "UNDECIDED: the plain run has failed before the end of step 1" in output
+    assert report_in(place)["verdict"] == "undecided"
+
+
+def test_a_command_that_trains_nothing_does_not_pass(start, finish):
+    assert "no optimizer of PyTorch has made a step" in finish(start("true"), 2)
+
+
+def test_a_run_without_progress_is_ended(start, finish):
+    assert "no step within --timeout" in finish(start("sleep", "1000", options=["--timeout=1"]), 2)
+
+
+def test_the_plain_run_has_none_of_the_variables_and_the_same_seeds(start, finish, place):
+    place.environment |= {"SEQSYNC_SPLIT": "4", "SEQSYNC_TILE_TOKENS": "8"}
+    code = (
+        "import os, random, numpy; names = [x for x in os.environ if x.startswith('SEQSYNC')]; "
+        "print(names, random.random(), numpy.random.rand(), hash('a'), file=open('seen', 'a'))"
+    )
+    for _ in range(2):
+        finish(start(sys.executable, "-c", code), 2)
+    first, second = (place.folder / "seen").read_text().splitlines()
+    assert first == second and first.startswith("[]")
+
+
+@pytest.mark.parametrize(
+    "command, options, text",
+    [
+        ([], [], "give the training command after --"),
+        (["true"], ["--split=1"], "--split is 1, but must be at least 2"),
+        (["A=1", "true"], [], "set A before seqsync-compare"),
+        (["train.py"], [], "'train.py' is no program"),
+        (["true"], ["--report=none/r.json"], "cannot write to none/r.json"),
+    ],
+)
+def test_wrong_arguments_are_named_before_anything_runs(start, finish, command, options, text):
+    assert text in finish(start(*command, options=options), os.EX_USAGE)
+
+
+def test_the_manual_page_has_every_option(place):
+    usage, _ = place.start(*COMPARE, "--help").communicate(timeout=60)
+    page = (Path(__file__).parents[3] / "deploy/man/seqsync-compare.1").read_text()
+    options = set(re.findall(r"--(\w+)", usage.decode().partition("example:")[0]))
+    assert options - {"help"} == set(re.findall(r"^\.It Fl -(\w+)", page, re.M))

@@ -1,0 +1,166 @@
+"""The verdict on made-up records, the projections, and the checksums of batches."""
+
+import copy
+import json
+import math
+import random
+
+import pytest
+import torch
+
+from seqsync.compare import files, report
+from seqsync.compare.probe.checksums import checksum
+from seqsync.compare.probe.projection import project
+from seqsync.compare.records import RankRecord, SplitModel, StepOfRank
+from seqsync.compare.runs import CommandRun, Ending
+from seqsync.compare.verdict import VerdictKind, judge
+
+
+def vector(seed):
+    stream = random.Random(seed)
+    return [stream.gauss(0, 1) for _ in range(256)]
+
+
+def run(*changes, precision="float32"):
+    """A run of 3 steps on one rank. Each of `changes` then gets it."""
+    model = SplitModel("Net", 3, 0, 1.0, 0.5, [("sort", "/home/me/net.py:7", 4096)], False)
+    record = RankRecord(0, 1, 1, "", {}, precision=precision, peak_bytes=1 << 30, models=[model])
+    for n in range(3):
+        record.steps.append(StepOfRank(1, n, 1, [0.1], vector(0), vector(1 + n), vector(4 + n), 1))
+    result = CommandRun("run", Ending.STOPPED, {0: record})
+    for change in changes:
+        change(result)
+    return result
+
+
+def in_steps(name, function):
+    def change(run):
+        for step in run.ranks[0].steps:
+            setattr(step, name, function(getattr(step, name)))
+
+    return change
+
+
+def noise(size, seed=100, name="gradient"):
+    return in_steps(name, lambda x: [a + size * b for a, b in zip(x, vector(seed), strict=True)])
+
+
+def times(factor, name="gradient"):
+    return in_steps(name, lambda x: [factor * a for a in x])
+
+
+def in_model(**values):
+    return lambda run: vars(run.ranks[0].models[0]).update(values)
+
+
+def ending(value):
+    return lambda run: setattr(run, "ending", value)
+
+
+def shortened(run):
+    del run.ranks[0].steps[2]
+
+
+def other_samples(offset):
+    return in_steps("checksum", lambda x: x + offset)
+
+
+OTHER_MASKS = in_model(has_other_masks=True)
+OTHER_RATE = times(2, "learning_rates")
+SAME, DIFFERENT, UNDECIDED = VerdictKind
+# The changes of the split run and of the second plain run, the outcome, and a part of the reason.
+CASES = [
+    ([noise(1e-5)], [], SAME, ""),
+    ([noise(2e-3)], [], UNDECIDED, "much for rounding in float32"),
+    ([noise(0.05)], [], DIFFERENT, "the gradient of step 1 differs by 0.0"),
+    ([noise(0.05)], [noise(0.05, 101)], SAME, "two plain runs differ too"),
+    ([noise(1)], [noise(1, 101)], UNDECIDED, "two plain runs differ too"),
+    ([noise(1)], [noise(0.01, 101)], DIFFERENT, "the gradient of step 1"),
+    ([times(0.5)], [], DIFFERENT, "is 0.5 times"),
+    ([times(2, "change")], [], DIFFERENT, "the change of the weights in step 1 is 2 times"),
+    ([times(math.nan)], [], DIFFERENT, "differs by inf"),
+    ([shortened], [], DIFFERENT, "the split run makes 2, and the plain run 3"),
+    ([noise(1), OTHER_MASKS], [], UNDECIDED, "dropout"),
+    ([noise(1), OTHER_MASKS, OTHER_RATE], [], DIFFERENT, "learning rate"),
+    ([noise(1), OTHER_RATE], [noise(1, 101)], DIFFERENT, "learning rate"),
+    ([noise(1), other_samples(1)], [other_samples(2)], UNDECIDED, "different samples"),
+    ([other_samples(1)], [other_samples(2)], SAME, ""),  # such as the names of temporary files
+    ([noise(1, name="weights")], [], DIFFERENT, "begins with other weights"),
+    ([noise(1, name="weights")], [noise(1, 101, "weights")], UNDECIDED, "may resume"),
+    ([in_model(split_batches=0)], [], UNDECIDED, "has split nothing"),
+    ([ending(Ending.FAILED)], [], UNDECIDED, "has failed"),
+    ([ending(Ending.OUT_OF_MEMORY)], [], UNDECIDED, "out of memory"),
+]
+
+
+@pytest.mark.parametrize("of_split, of_second, outcome, text", CASES)
+def test_verdicts(of_split, of_second, outcome, text):
+    runs = [run(), run(*of_split)]
+    if judge(*runs).needs_second_run:
+        runs.append(run(*of_second))
+    verdict = judge(*runs)
+    assert verdict.kind is outcome and text in verdict.reason, verdict
+    assert outcome.name in report.text(verdict, runs)
+    assert "/" not in json.dumps(report.as_json(verdict, runs, 2), allow_nan=False)
+
+
+def test_bfloat16_may_round_more_but_not_hide_a_scale():
+    plain = run(precision="bfloat16")
+    assert judge(plain, run(noise(0.03))).kind is SAME
+    assert judge(plain, run(noise(0.03), times(0.5))).kind is DIFFERENT
+
+
+@pytest.mark.parametrize("change", [times(0, "change"), times(math.nan), times(math.nan, "change")])
+def test_equal_runs_without_numbers_do_not_pass(change):
+    assert judge(run(change), run(change)).kind is UNDECIDED
+
+
+def test_equal_runs_without_a_gradient_do_not_pass():
+    """Weight decay changes the weights all the same."""
+    assert judge(run(times(0)), run(times(0))).kind is UNDECIDED
+
+
+def test_a_projection_keeps_norms_and_a_tiny_change():
+    torch.manual_seed(0)
+    weights = [torch.randn(700, 400), torch.randn(3), torch.empty(0), torch.ones(1 << 19)]
+    before = project(weights, 1)
+    assert before.norm() == pytest.approx(math.hypot(*(x.norm() for x in weights)), rel=0.15)
+    changed = [x + 1e-6 * torch.randn_like(x) for x in weights]
+    changes = [b.double() - a.double() for a, b in zip(weights, changed, strict=True)]
+    torch.testing.assert_close(
+        project(changed, 1) - before, project(changes, 1), rtol=0, atol=1e-11
+    )
+
+
+def test_equal_tensors_do_not_cancel_in_a_projection():
+    x = torch.ones(1000)
+    assert project([x, -x], 0).norm() == pytest.approx(math.sqrt(2000), rel=0.2)
+
+
+def test_a_projection_allocates_little_and_draws_no_random_numbers():
+    weight = torch.ones(64, 64, 32, 32, dtype=torch.bfloat16).to(memory_format=torch.channels_last)
+    state = torch.get_rng_state()
+    with torch.profiler.profile(profile_memory=True) as profile:
+        project([weight], 0)
+    assert 0 < max(event.self_cpu_memory_usage for event in profile.events()) <= 1 << 20
+    assert torch.equal(torch.get_rng_state(), state)
+
+
+def test_a_checksum_sees_every_part_of_a_batch():
+    def batch(ids=1, text="a", scale=0.5):
+        tensors = torch.tensor([[ids, 2]]).T, torch.tensor(scale, dtype=torch.bfloat16)
+        return {"tensors": tensors, "text": [text], "none": None, "empty": torch.empty(0)}
+
+    batches = batch(), batch(ids=2), batch(text="b"), batch(scale=1)
+    assert len({checksum(x, 0) for x in batches}) == len(batches)
+    assert checksum(copy.deepcopy(batch()), 0) == checksum(batch(), 0)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_folders_are_found_in_a_configuration_file(tmp_path, monkeypatch, encoding):
+    monkeypatch.chdir(tmp_path)
+    for name in "saves/my run", "data", "other":
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "sft.yaml").write_text("output_dir: saves/my run\r\nroot: /\r\n", encoding)
+    found = files.named_folders(["train", "--data=data", "sft.yaml"])
+    assert found == [tmp_path / "data", tmp_path / "saves/my run"]

@@ -1,0 +1,127 @@
+"""A data-parallel script that knows nothing of seqsync, except for the faults that it plants.
+
+    trainer.py [OPTION ...]
+
+It forks its two ranks, which is quicker than a launcher. Under torchrun, it is one rank.
+"""
+
+import os
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.data import DataLoader
+
+OPTIONS = sys.argv[1:]
+IS_SPLIT = bool(os.environ.get("SEQSYNC_SPLIT"))
+DEVICE = "cuda" if "cuda" in OPTIONS else "cpu"
+WIDTH = 32
+
+
+def is_planted(fault):
+    return IS_SPLIT and fault in OPTIONS
+
+
+class Layer(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.qkv = nn.Linear(WIDTH, 3 * WIDTH)
+        self.out = nn.Linear(WIDTH, WIDTH)
+
+    def forward(self, x):
+        q, k, v = self.qkv(x).unflatten(-1, (3, 4, -1)).permute(2, 0, 3, 1, 4)
+        dropout = 0.2 if "dropout" in OPTIONS else 0
+        mixed = F.scaled_dot_product_attention(q, k, v, dropout_p=dropout)
+        return x + self.out(mixed.transpose(1, 2).flatten(2)).tanh()
+
+
+def wrapped(model):
+    """Returns the model to call, and the functions of the backward pass and of the step."""
+    trained = model
+    if "lora" in OPTIONS:  # beside the model, as in kohya's trainers
+        model.requires_grad_(False)
+        trained = nn.Sequential(nn.Linear(WIDTH, 4), nn.Linear(4, 3 * WIDTH)).to(DEVICE)
+        qkv = model[0].qkv
+        qkv.forward = lambda x, original=qkv.forward: original(x) + trained(x)
+    if "fsdp" in OPTIONS:
+        from torch.distributed.fsdp import fully_shard
+
+        for module in *model, model:
+            fully_shard(module, mesh=dist.device_mesh.init_device_mesh(DEVICE, (2,)))
+    biases = [x for x in trained.parameters() if x.ndim == 1]
+    matrices = [x for x in trained.parameters() if x.ndim > 1]
+    groups = [{"params": matrices}, {"params": biases, "lr": 2e-3}]
+    optimizer = torch.optim.AdamW(groups, lr=3e-3 if is_planted("rate") else 1e-3)
+    if "zero" in OPTIONS:
+        import deepspeed
+
+        config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": 2}}
+        engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
+        return engine, engine.backward, engine.step
+    if "lora" in OPTIONS:
+        from accelerate import Accelerator
+
+        model, _ = Accelerator(cpu=True).prepare(model, trained)
+    elif "fsdp" not in OPTIONS:
+        model = nn.parallel.DistributedDataParallel(model)
+
+    def step():
+        if "lora" in OPTIONS:
+            for weight in trained.parameters():
+                dist.all_reduce(weight.grad)
+        optimizer.step()
+        optimizer.zero_grad()
+
+    return model, torch.Tensor.backward, step
+
+
+def train(rank):
+    if DEVICE == "cuda":
+        torch.cuda.set_device(rank)
+    # Nothing sets a seed, so the runs are equal only if seqsync-compare does.
+    model, backward, step = wrapped(nn.Sequential(Layer(), Layer()).to(DEVICE))
+    torch.rand(rank + 1)
+    samples = [torch.randn(1, 64 + 11 * n + 7 * rank, WIDTH) for n in range(10)]
+    if is_planted("sample") and rank == 1:
+        samples[1] = samples[0]
+    if "memory" in OPTIONS and not IS_SPLIT:
+        torch.empty(1 << 60, dtype=torch.uint8)
+    for number, x in enumerate(DataLoader(samples, batch_size=None), 1):
+        x = x.to(DEVICE)
+        with torch.autocast(DEVICE, torch.bfloat16, enabled="bf16" in OPTIONS):
+            loss = (model(x) - x.flip(1)).square().mean()
+        backward(2 * loss if is_planted("scale") else loss)
+        if number % 2 == 0 or not is_planted("steps"):
+            step()
+        if "save" in OPTIONS and rank == 0:
+            Path("out", f"step-{number}.txt").write_text("a checkpoint")
+        if "hang" in OPTIONS:
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+            signal.pause()
+
+
+def fork_ranks():
+    import torch._dynamo  # noqa: F401 (once for both ranks)
+
+    store = Path(tempfile.mkdtemp(), "store")
+
+    def main(rank):
+        os.setsid()  # as torchrun does
+        os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2")
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
+        dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=2)
+        train(rank)
+
+    torch.multiprocessing.start_processes(main, nprocs=2, start_method="fork")
+
+
+if "RANK" in os.environ:
+    dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
+    train(dist.get_rank())
+else:
+    fork_ranks()
