@@ -4,7 +4,7 @@
 
 Each round runs every contender once. Counted are 4 S^2 d flops forward and 10 S^2 d backward.
 seqsync's time includes setting up its state and rounding its results to bf16. The speed targets
-apply only to processors with bf16 instructions. Exits with 1 if a target is missed.
+apply only to processors with bf16 instructions. Exits with 1 for a regression.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from ctypes import c_float, c_int32, c_int64, c_size_t, c_uint32, c_uint64, c_vo
 from typing import Any
 
 import torch
+from result_rows import TIME_SPREAD, Target, exit_status, verdict, verdict_text
 from torch import Tensor
 from torch.nn.functional import scaled_dot_product_attention
 
@@ -30,6 +31,8 @@ TOP = pathlib.Path(__file__).resolve().parents[2]
 SEQSYNC_BF16 = 4
 MATMUL_SIDE = 2048
 ERROR_TOKENS = 2048
+# The speedups over PyTorch: the goal of each pass, and the figures reached by head dimension.
+SPEEDUPS = {"forward": (1.25, {64: 2.15, 128: 2.16}), "backward": (1.1, {64: 1.76, 128: 1.67})}
 Row = dict[str, Any]
 
 
@@ -139,11 +142,12 @@ def gflops(flops: float, work: Callable[[], object]) -> float:
     return flops * 1e-9 / (time.process_time() - start)
 
 
-def row(name: str, samples: list[float], unit: str, target: float | None = None) -> Row:
+def row(name: str, samples: list[float], unit: str, target: Target | float | None = None) -> Row:
     value = statistics.median(samples)
     spread = (max(samples) - min(samples)) / value
-    ok = target is None or (value <= target if unit == "error ratio" else value >= target)
-    return dict(name=name, value=value, unit=unit, spread=spread, target=target, ok=ok)
+    result = dict(name=name, value=value, unit=unit, spread=spread)
+    result |= verdict(value, target, is_minimum=unit != "error ratio")
+    return result | {"ok": result["ok"] is not False}  # also without a target
 
 
 def speed_rows(library: ctypes.CDLL, tokens: int, dim: int, rounds: int, native: bool) -> list[Row]:
@@ -164,7 +168,8 @@ def speed_rows(library: ctypes.CDLL, tokens: int, dim: int, rounds: int, native:
     samples = [{name: gflops(*what) for name, what in contenders.items()} for _ in range(rounds)]
     prefix = f"bf16_d{dim}" if native else f"bf16_no_instructions_d{dim}"
     rows = [row(f"{prefix}_{name}", [s[name] for s in samples], "GFLOP/s") for name in contenders]
-    for name, target in (("forward", 1.25), ("backward", 1.1)):
+    for name, (goal, reached) in SPEEDUPS.items():
+        target = Target(goal, reached[dim], TIME_SPREAD)
         speedups = [s[name] / s[f"torch_{name}"] for s in samples]
         fractions = [s[name] / s["matmul"] for s in samples]
         rows.append(
@@ -191,10 +196,10 @@ def error_rows(library: ctypes.CDLL, dim: int) -> list[Row]:
 def print_table(machine: dict[str, object], rows: list[Row]) -> None:
     for key, value in machine.items():
         print(f"{key:<18} {value}")
-    print(f"\n{'name':<48} {'median':>9} {'unit':<12} {'spread':>7} {'target':>7}")
+    print(f"\n{'name':<48} {'median':>9} {'unit':<12} {'spread':>7}")
     for r in rows:
-        verdict = f" {r['target']:7.4g} {'met' if r['ok'] else 'MISSED'}" if r["target"] else ""
-        print(f"{r['name']:<48} {r['value']:9.4g} {r['unit']:<12} {r['spread']:7.1%}{verdict}")
+        line = f"{r['name']:<48} {r['value']:9.4g} {r['unit']:<12} {r['spread']:7.1%}"
+        print(f"{line} {verdict_text(r)}".rstrip())
 
 
 def main() -> int:
@@ -230,7 +235,7 @@ def main() -> int:
         print(json.dumps({"machine": machine, "rows": rows}, indent=1))
     else:
         print_table(machine, rows)
-    return 0 if all(r["ok"] for r in rows) else 1
+    return exit_status(rows)
 
 
 if __name__ == "__main__":

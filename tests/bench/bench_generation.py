@@ -12,10 +12,12 @@ import copy
 import json
 import platform
 import statistics
+import sys
 import time
 from itertools import pairwise
 
 import torch
+from result_rows import Target, exit_status, verdict, verdict_text
 from transformers import LlamaConfig, LlamaForCausalLM
 
 import seqsync.torch
@@ -24,7 +26,11 @@ from seqsync.torch._models.adapter import Adapter
 CACHE = "KV cache of the fullest rank"
 FIRST = "time to the first token"
 LATER = "time per later token"
-TARGETS = {(CACHE, 4): 0.3, (FIRST, 2): 0.65}  # by figure and number of ranks
+# By figure and number of ranks.
+TARGETS = {
+    (CACHE, 4): Target(0.3, reached=0.25),
+    (FIRST, 2): Target(0.65, reached=0.46, spread=0.17),
+}
 
 
 class Clock:
@@ -66,9 +72,7 @@ def row_of(name, rounds, ranks):
     row = {"name": name, "value": value, "unit": "of one process"}
     row["spread"] = (max(ratios) - min(ratios)) / value
     row["one_process"] = statistics.median(alone[name] for _, alone in rounds)
-    if target := TARGETS.get((name, ranks)):
-        row |= {"target": target, "ok": value <= target}
-    return row
+    return row | verdict(value, TARGETS.get((name, ranks)))
 
 
 def main():
@@ -111,19 +115,21 @@ def main():
             assert torch.equal(tokens, expected), "the tokens differ from those of one process"
             rounds.append((split, alone))
     if group.rank > 0:
-        return
+        return 0
 
     names = [CACHE] if args.memory_only else [CACHE, FIRST, LATER]
     rows = [row_of(name, rounds, group.size) for name in names]
     if args.json:
         machine = {"processor": platform.machine(), "torch": torch.__version__}
         print(json.dumps({"machine": machine, "ranks": group.size, "rows": rows}))
-        return
+        return exit_status(rows)
     for row in rows:
         alone = row["one_process"]
         amount = f"{alone / 2**20:.1f} MiB" if row["name"] == CACHE else f"{alone * 1e3:.1f} ms"
-        print(f"{row['name']}: {row['value']:.3f} of {amount}, spread {row['spread']:.0%}")
+        line = f"{row['name']}: {row['value']:.3f} of {amount}, spread {row['spread']:.0%}"
+        print(f"{line}  {verdict_text(row)}".rstrip())
+    return exit_status(rows)
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

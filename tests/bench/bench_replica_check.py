@@ -8,18 +8,22 @@ third step. A round is three steps. Ranks meet before the comparison, so their s
 
 import json
 import platform
-import statistics
 import sys
 import time
 
 import torch
+from result_rows import Target, exit_status, print_rows, row
 from transformers import LlamaConfig, LlamaForCausalLM
 
 import seqsync.torch
 from seqsync.torch._core.consistency.parameters import Parameters
 
-ROUNDS, TARGET = 7, 0.01
-CASES = [(64, 2, 256), (512, 4, 512)]  # width, layers, tokens
+ROUNDS = 7
+# By width, layers and tokens.
+TARGETS = {
+    (64, 2, 256): Target(0.01, reached=0.0101, spread=0.59),
+    (512, 4, 512): Target(0.01, reached=0.0043, spread=0.33),
+}
 
 
 def main():
@@ -33,7 +37,7 @@ def main():
         spent.append(time.perf_counter() - start)
 
     Parameters.compare = timed
-    for width, layers, tokens in CASES:
+    for (width, layers, tokens), target in TARGETS.items():
         sizes = {"hidden_size": width, "intermediate_size": 4 * width, "num_hidden_layers": layers}
         model = LlamaForCausalLM(LlamaConfig(vocab_size=8192, num_attention_heads=4, **sizes))
         optimizer = torch.optim.SGD(seqsync.torch.parallelize(model).parameters(), 0.01)
@@ -46,17 +50,17 @@ def main():
                 optimizer.step()
                 optimizer.zero_grad()
             shares.append(sum(spent) / (time.perf_counter() - start))
-        value = statistics.median(shares[1:])
         name = f"replica check, width {width}, {layers} layers, {tokens} tokens"
-        spread = (max(shares[1:]) - min(shares[1:])) / value
-        row = {"name": name, "value": value, "unit": "of a step", "spread": spread}
-        rows.append(row | {"target": TARGET, "ok": value < TARGET})
-    if seqsync.torch.rank() == 0:
+        rows.append(row(name, shares[1:], "of a step", target))
+    if seqsync.torch.rank() > 0:
+        return 0
+    if "--json" in sys.argv:
         machine = {"processor": platform.machine(), "torch": torch.__version__}
-        lines = (f"{r['name']}: {r['value']:.2%} of a step, spread {r['spread']:.0%}" for r in rows)
-        as_json = json.dumps({"machine": machine, "rows": rows})
-        print(as_json if "--json" in sys.argv else "\n".join(lines))
+        print(json.dumps({"machine": machine, "rows": rows}))
+    else:
+        print_rows(rows)
+    return exit_status(rows)
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

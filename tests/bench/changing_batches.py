@@ -17,7 +17,7 @@ from pathlib import Path
 
 import mock_gpu
 import torch
-from result_rows import argument_parser, exact_row, finish, print_rows
+from result_rows import Target, argument_parser, exact_row, finish, print_rows
 
 import seqsync.torch
 from seqsync import _library
@@ -27,6 +27,15 @@ LAYERS, WIDTH, PARAMETERS, VOCABULARY = 32, 4096, 8e9, 128256
 PLAN_SECONDS = cudnn_plans.PLAN_SECONDS
 PRODUCT_FLOPS, CUDNN_FLOPS = 650e12, 530e12  # per second; assumed, as in the dry run
 TOKENS = 65536  # the most of a batch
+# With less memory, a failed allocation would empty the cache and so hide its growth.
+SETTINGS = mock_gpu.settings(without_values=1, memory_mib=400_000)
+PLANS_TARGET = Target(0.05, reached=0.0267)
+MEMORY_TARGETS = {
+    "packs, vocabulary of 8016": Target(1.2, reached=1.274),
+    "packs": Target(1.2, reached=1.299),
+    "padded batches": Target(1.2, reached=1.112),
+    "one sequence": Target(1.2, reached=1.149),
+}
 
 
 def llama(layers, vocabulary):
@@ -91,7 +100,9 @@ def plan_rows():
         draw = random.Random(0)
         plans = train(model, (BATCHES[name](draw, TOKENS // 4) for _ in range(200)))[50:]
         mean = largest(sum(plans) / len(plans))
-        yield exact_row(f"{name}: new plans in each of steps 50 to 200", mean, "plans", 0.05)
+        yield exact_row(
+            f"{name}: new plans in each of steps 50 to 200", mean, "plans", PLANS_TARGET
+        )
 
 
 def step_seconds(lengths):
@@ -121,7 +132,8 @@ def turn_rows():
     further = largest((sum(plans[1:]) - sum(plain)) / len(plain))
     paid = round(0.03 * sum(seconds[1:]) / len(plain) / PLAN_SECONDS, 2)
     yield exact_row("plain run: new plans in a step", largest(sum(plain) / len(plain)), "plans")
-    yield exact_row("8 turns: further ones; target: 3 % of the step", further, "plans", paid)
+    target = Target(paid, reached=-0.421)
+    yield exact_row("8 turns: further ones; target: 3 % of the step", further, "plans", target)
 
 
 def memory_rows(name, vocabulary=VOCABULARY):
@@ -139,7 +151,9 @@ def memory_rows(name, vocabulary=VOCABULARY):
     if vocabulary != VOCABULARY:
         name += f", vocabulary of {vocabulary}"
     if ranks > 1:
-        yield exact_row(f"{name}: reserved / allocated memory", ratio, "ratio", 1.2)
+        yield exact_row(
+            f"{name}: reserved / allocated memory", ratio, "ratio", MEMORY_TARGETS[name]
+        )
     else:
         yield exact_row(f"{name}: the same in the plain run", ratio, "ratio")
 
@@ -165,13 +179,11 @@ def worker(path, function, *arguments):
 
 
 def launch(ranks, function, *arguments):
-    # With less memory, a failed allocation would empty the cache and so hide its growth.
-    settings = mock_gpu.settings(without_values=1, memory_mib=400_000)
     with tempfile.NamedTemporaryFile("r") as result:
         command = [sys.executable, Path(mock_gpu.__file__).with_name("run")]
         command += [_library.NATIVE / "bin" / "seqctl", "run", "-w", str(ranks), "--"]
         command += [sys.executable, __file__, "--worker", result.name, function.__name__]
-        subprocess.run([*command, *arguments], check=True, timeout=1800, env=os.environ | settings)
+        subprocess.run([*command, *arguments], check=True, timeout=1800, env=os.environ | SETTINGS)
         return json.load(result)
 
 

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from _models.test_diffusion import wan
 from _transport.test_device import random_layers
 from device_memory import RANK_TOKENS, peak_bytes
-from result_rows import argument_parser, exact_row, finish, print_rows
+from result_rows import Target, argument_parser, exact_row, finish, print_rows
 from tiny_models import text, tiny
 
 import seqsync.torch
@@ -31,8 +31,16 @@ BATCHES = {
     ),
     "few documents": ([200, 31, 1, 96, 17, 120, 47], Mask.causal()),
 }
-LAUNCHES = {"full": 32, "causal": 32, "packed": 43, "few documents": 43}
-TRAFFIC = {"full": 1, "causal": 1, "packed": 0.5}  # what the last batch saves is only shown
+# A plain number is a target that is met exactly.
+CALLS = {
+    "full": Target(4, reached=2),
+    "causal": Target(4, reached=2),
+    "packed": 4,
+    "few documents": 4,
+}
+LAUNCHES = {"full": 32, "causal": 32, "packed": 43, "few documents": Target(43, reached=40)}
+# What the last batch saves is only shown.
+TRAFFIC = {"full": 1, "causal": 1, "packed": Target(0.5, reached=0.38)}
 
 
 def largest(context, counts):
@@ -71,7 +79,7 @@ def layer_rows():
         seen = layer(context, *batch)
         ratio = seen["received"] / sum(batch[0]) / (ulysses["received"] / 512)  # per token
         rows += [
-            exact_row(f"{name}: attention calls", seen["attention"], "calls", 4),
+            exact_row(f"{name}: attention calls", seen["attention"], "calls", CALLS[name]),
             exact_row(f"{name}: kernel launches", seen["kernels"], "launches", LAUNCHES[name]),
             exact_row(f"{name}: host synchronizations", seen["syncs"], "waits", 0),
             exact_row(f"{name}: bytes over PCIe", seen["h2d"] + seen["d2h"], "bytes", 0),

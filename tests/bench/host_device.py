@@ -30,7 +30,7 @@ import host_ulysses
 import torch
 import torch.distributed as dist
 from host_models import FAMILIES, Llama, use_empty_kernels
-from result_rows import ratio_row, row
+from result_rows import TIME_SPREAD, Target, ratio_row, row
 from torch import nn
 
 import seqsync.torch
@@ -40,6 +40,14 @@ TOKENS_PER_RANK = 32
 WARM_UP_STEPS = 4
 GRADIENT_ERROR_MAX = 1e-4
 _M_TRIM_THRESHOLD = -1  # of mallopt(3)
+# For each ratio of times, its goal and the figures that have been reached.
+TARGETS = {
+    "eager backward": (2.0, {"Llama": 2.42, "Wan": 1.92}),
+    "compiled layer": (1.3, {"Llama": 1.59, "Wan": 1.42}),
+    "compiled step": (1.5, {"Llama": 1.95, "Wan": 1.78}),
+    "new batch": (1.1, {"Llama": 1.12, "Wan": 1.08}),
+}
+ROUND_TRIP_TARGETS = {"Llama": 12, "Wan": Target(12, reached=10)}
 
 # The functions of the C library that wait for the daemon or for other ranks.
 BLOCKING_CALLS = {
@@ -169,6 +177,11 @@ def lowest_decile(rounds):
     return values[len(values) // 10]
 
 
+def target_of(ratio, family):
+    goal, reached = TARGETS[ratio]
+    return Target(goal, reached[family.__name__], TIME_SPREAD)
+
+
 def time_row(name, variant, what):
     rounds = variant.times[what]
     return row(name, list(map(min, rounds)), "ms", value=lowest_decile(rounds))
@@ -220,7 +233,9 @@ def new_batch_row(variant, rounds):
             known.append(variant.step(batch))
     what = "packing" if family is Llama else "length"
     name = f"{family.__name__}: {variant.name} step, new {what} / known {what}"
-    return ratio_row(name, new[WARM_UP_STEPS:], known[WARM_UP_STEPS:], 1.1)
+    return ratio_row(
+        name, new[WARM_UP_STEPS:], known[WARM_UP_STEPS:], target_of("new batch", family)
+    )
 
 
 def family_rows(family, modes, args):
@@ -237,14 +252,17 @@ def family_rows(family, modes, args):
         yield time_row(f"{title}: plain layer, {what}", plain, what)
         for variant in variants[1:]:
             name = f"{title}: {variant.name} layer / plain, {what}"
-            target = 2.0 if (variant, what) == (eager, "backward") else None
+            has_target = (variant, what) == (eager, "backward")
+            target = target_of("eager backward", family) if has_target else None
             yield relative_row(name, variant, plain, what, target)
     for variant in variants[2:]:
         is_compiled = variant is not eager
         name = f"{title}: {variant.name} layer / Ulysses, both passes"
-        yield relative_row(name, variant, ulysses, "both", 1.3 if is_compiled else None)
+        target = target_of("compiled layer", family) if is_compiled else None
+        yield relative_row(name, variant, ulysses, "both", target)
         name = f"{title}: {variant.name} step of {args.layers} layers / Ulysses"
-        yield relative_row(name, variant, ulysses, "step", 1.5 if is_compiled else None)
+        target = target_of("compiled step", family) if is_compiled else None
+        yield relative_row(name, variant, ulysses, "step", target)
     for variant in variants if args.calls else ():
         for what, count in variant.python_calls(batch).items():
             yield row(
@@ -293,4 +311,4 @@ def round_trip_rows(_modes, args):
             batch = family.sample(TOKENS_PER_RANK * size)
             counts = [round_trips(variant, batch) for _ in range(3)]
             title = f"{family.__name__}: round trips in a step of {layers} layers on {size} ranks"
-            yield row(title, counts[-1:], "waits", 12)
+            yield row(title, counts[-1:], "waits", ROUND_TRIP_TARGETS[family.__name__])

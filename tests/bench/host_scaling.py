@@ -17,7 +17,7 @@ import types
 from unittest import mock
 
 import torch
-from result_rows import exact_row
+from result_rows import TIME_SPREAD, Target, exact_row
 from transformers import LlamaConfig, LlamaForCausalLM
 
 import seqsync.torch
@@ -33,7 +33,10 @@ TOKENS_PER_RANK = 4096
 DOCUMENT_TOKENS = 2000
 SMALL_JOB = 8
 LARGE_JOB = 512
-TARGET = 5
+TARGETS = {
+    "one document": Target(5, reached=5.9, spread=TIME_SPREAD),
+    "new packing": Target(5, reached=6.7, spread=TIME_SPREAD),
+}
 WARMUP_STEPS = 3  # the first steps of a model make additional checks
 
 
@@ -168,7 +171,7 @@ def rows(steps=15):
         small = statistics.median(seconds[SMALL_JOB])
         lower, large, upper = statistics.quantiles(seconds[LARGE_JOB])
         title = f"step outside layers, {LARGE_JOB} simulated ranks over {SMALL_JOB}, {name}"
-        row = exact_row(title, large / small, "x", TARGET)
+        row = exact_row(title, large / small, "x", TARGETS[name])
         row["spread"] = (upper - lower) / small
         row["seconds"] = {SMALL_JOB: small, LARGE_JOB: large}
         results.append(row)

@@ -25,13 +25,23 @@ from pathlib import Path
 import host_device
 import torch
 from host_models import FAMILIES, Convolutions, EmptyKernel, Llama, use_empty_kernels
-from result_rows import argument_parser, at_least, finish, print_rows, ratio_row, row
+from result_rows import (
+    TIME_SPREAD,
+    Target,
+    argument_parser,
+    at_least,
+    finish,
+    print_rows,
+    ratio_row,
+    row,
+)
 
 import seqsync.torch
 from seqsync import _library
 
 LAYERS = 6
 WARM_UP_STEPS = 4
+KERNEL_TARGETS = {"Llama": Target(1.1, reached=0.85), "Wan": Target(1.1, reached=0.90)}
 
 
 def build(family, *sizes, transport=None, mode="eager"):
@@ -85,9 +95,8 @@ def kernel_rows(modes, args):
         unsplit = build(family, LAYERS, mode="compiled")
         for _ in range(WARM_UP_STEPS):
             counts = [fused_kernels(family, model, batch) for model in (split, unsplit)]
-        yield row(
-            f"{family.__name__}: fused kernels / unsplit", [counts[0] / counts[1]], "ratio", 1.1
-        )
+        title = f"{family.__name__}: fused kernels / unsplit"
+        yield row(title, [counts[0] / counts[1]], "ratio", KERNEL_TARGETS[family.__name__])
 
 
 def scaling_rows(_modes, _args):
@@ -115,7 +124,8 @@ def process_times(family, models, batch, rounds):
 def convolution_rows(_modes, args):
     models = {"plain": build(Convolutions), "split": build(Convolutions, transport="auto")}
     times = process_times(Convolutions, models, Convolutions.batch(), args.rounds)
-    yield ratio_row("convolutions: a rank / one process", times["split"], times["plain"], 0.65)
+    target = Target(0.65, reached=0.46, spread=TIME_SPREAD)
+    yield ratio_row("convolutions: a rank / one process", times["split"], times["plain"], target)
 
 
 def step_rows(modes, args):

@@ -25,7 +25,7 @@ from fla.ops.gated_delta_rule import chunk_gated_delta_rule
 from flash_attn_interface import flash_attn_func
 from liger_kernel.ops import fused_linear_cross_entropy as liger
 from mamba_ssm.ops.triton.ssd_combined import mamba_chunk_scan_combined
-from result_rows import argument_parser, finish, print_rows, row
+from result_rows import Target, argument_parser, finish, print_rows, row
 from torch import nn
 from torch.nn import functional as F
 from transformers.integrations import hub_kernels
@@ -38,7 +38,7 @@ HEADS = 4
 HEAD_DIM = 32
 WIDTH = HEADS * HEAD_DIM
 VOCABULARY = 256
-WORK_TARGET = 0.56
+WORK_TARGET = Target(0.56, reached=0.5)
 
 
 class Layer(nn.Module):
@@ -115,15 +115,20 @@ class Case(NamedTuple):
 
 CASES = {
     "FlashAttention 3": Case(
-        lambda: Layer(attention), {"queries": WORK_TARGET, "activations": 0.65}
+        lambda: Layer(attention),
+        {"queries": WORK_TARGET, "activations": Target(0.65, reached=0.58)},
     ),
     "delta rule": Case(lambda: Layer(delta_rule), {"Triton programs": WORK_TARGET}),
-    "Mamba 2's scan": Case(lambda: Layer(mamba_scan), {"Triton programs": WORK_TARGET}),
+    "Mamba 2's scan": Case(
+        lambda: Layer(mamba_scan), {"Triton programs": WORK_TARGET._replace(reached=0.57)}
+    ),
     "Mamba 2, 2 groups": Case(
         lambda: Layer(functools.partial(mamba_scan, groups=2)), {"Triton programs": WORK_TARGET}
     ),
     "Liger's loss": Case(LigerLoss, {"tokens": WORK_TARGET}),
-    "Qwen3.5": Case(qwen, {"Triton programs": WORK_TARGET, "activations": 0.55}),
+    "Qwen3.5": Case(
+        qwen, {"Triton programs": WORK_TARGET, "activations": Target(0.55, reached=0.5)}
+    ),
 }
 
 
@@ -164,7 +169,8 @@ def step(model, ids, is_split):
     return counts, (loss.item(), gradients.numpy())
 
 
-def rows_of(name, case):
+def rows_of(name):
+    case = CASES[name]
     torch.manual_seed(0)
     model = case.build()
     ids = torch.randint(VOCABULARY, (1, TOKENS))
@@ -186,7 +192,7 @@ def main():
     args = parser.parse_args()
     rows = []
     for name in args.only or CASES:
-        rows += print_rows(rows_of(name, CASES[name]))
+        rows += print_rows(rows_of(name))
     return finish(rows, args.json, gpu="none")
 
 

@@ -16,7 +16,7 @@ import sys
 import torch
 import transformers
 from _sharded.kernels.test_low_precision import IMPORTS, LAYERS
-from result_rows import argument_parser, finish, print_rows, row
+from result_rows import Target, argument_parser, finish, print_rows, row
 from torch import nn
 
 import seqsync.torch
@@ -26,15 +26,16 @@ TOKENS = 2048
 WIDTH = 128
 VOCABULARY = 256
 TARGETS = {"FLOPs": 0.55, "peak memory": 0.6}
+# The layer, and the figures that have been reached, in the order of the targets.
 CASES = {
-    "float8, tensorwise": "tensorwise",
-    "float8, rowwise": "rowwise",
-    "float8, rowwise_with_gw_hp": "rowwise_with_gw_hp",
-    "int8 with outliers, LoRA": "int8 with outliers",
-    "int8 as trained on CPUs, LoRA": "int8, dequantized",
-    "QAT, int8 per token": "QAT, int8",
-    "QAT, float8 per token": "QAT, float8 per token",
-    "QAT, float8 per tensor": "QAT, float8 per tensor",
+    "float8, tensorwise": ("tensorwise", 0.51, 0.54),
+    "float8, rowwise": ("rowwise", 0.51, 0.54),
+    "float8, rowwise_with_gw_hp": ("rowwise_with_gw_hp", 0.51, 0.51),
+    "int8 with outliers, LoRA": ("int8 with outliers", 0.50, 0.51),
+    "int8 as trained on CPUs, LoRA": ("int8, dequantized", 0.50, 0.50),
+    "QAT, int8 per token": ("QAT, int8", 0.50, 0.52),
+    "QAT, float8 per token": ("QAT, float8 per token", 0.50, 0.52),
+    "QAT, float8 per tensor": ("QAT, float8 per tensor", 0.50, 0.47),
 }
 
 
@@ -73,16 +74,17 @@ def measure(layer, is_split):
 
 
 def rows_of(name):
+    layer, *figures = CASES[name]
     imports = *IMPORTS, "transformers.models.llama.modeling_llama"
-    ((whole, loss),) = libraries.fork_ranks(measure, CASES[name], False, workers=1, imports=imports)
-    ranks = libraries.fork_ranks(measure, CASES[name], True, workers=RANKS)
+    ((whole, loss),) = libraries.fork_ranks(measure, layer, False, workers=1, imports=imports)
+    ranks = libraries.fork_ranks(measure, layer, True, workers=RANKS)
     for _, rank_loss in ranks:
         # Attention adds in another order, and so a few activations round to the next value.
         if not math.isclose(rank_loss, loss, rel_tol=1e-3):
             sys.exit(f"{name}: loss {rank_loss} against {loss}")
-    for counted, target in TARGETS.items():
+    for (counted, goal), reached in zip(TARGETS.items(), figures, strict=True):
         value = max(counts[counted] for counts, _ in ranks) / whole[counted]
-        yield row(f"{name}: {counted} of a rank", [value], "ratio", target)
+        yield row(f"{name}: {counted} of a rank", [value], "ratio", Target(goal, reached))
 
 
 def main():

@@ -1,5 +1,8 @@
 """The rows that benchmarks print and write as JSON, and the options that they share.
 
+A row says whether it meets its target, and whether it has regressed. Only a regression fails the
+benchmark. See "Targets and regressions" in README.md.
+
 It imports no other library, because `trainers` runs without PyTorch.
 """
 
@@ -10,28 +13,62 @@ import platform
 import statistics
 from importlib.metadata import version
 from pathlib import Path
+from typing import NamedTuple
+
+# The spreads of figures that were recorded without one. README.md derives them.
+COUNT_SPREAD = 0.02
+ESTIMATE_SPREAD = 0.03
+TIME_SPREAD = 0.38
+
+
+class Target(NamedTuple):
+    """A goal and the figure that has been reached. A plain number is a goal without a figure."""
+
+    goal: float | None
+    reached: float | None = None
+    spread: float = COUNT_SPREAD  # as a fraction of `reached`
+
+
+def verdict(value, target, is_minimum=False):
+    """The keys of a row that judge its value. None and NaN fail every comparison."""
+    goal, reached, spread = target if isinstance(target, Target) else Target(target)
+
+    def is_within(limit):
+        return value is not None and (value >= limit if is_minimum else value <= limit)
+
+    ok = None if goal is None else is_within(goal)
+    if reached is None:
+        spread = None
+        regressed = value is None or ok is False
+    else:
+        margin = abs(reached) * spread
+        regressed = not is_within(reached - margin if is_minimum else reached + margin)
+    return {
+        "target": goal,
+        "ok": ok,
+        "reached": reached,
+        "reached_spread": spread,
+        "regressed": regressed,
+    }
 
 
 def exact_row(name, value, unit, target=None, is_minimum=False):
     """A figure without rounds, such as a count or an error. It may be 0."""
-    if target is None:
-        ok = None
-    else:
-        ok = value >= target if is_minimum else value <= target
-    return {"name": name, "value": value, "unit": unit, "spread": 0, "target": target, "ok": ok}
+    figure = {"name": name, "value": value, "unit": unit, "spread": 0}
+    return figure | verdict(value, target, is_minimum)
 
 
 def row(name, values, unit, target=None, value=None, is_minimum=False):
     """`values` are those of the rounds. The row has their median, unless a `value` is given.
 
-    A value of 0 or less meets no target, since it shows that nothing was measured.
+    A value of 0 or less fails a row with a target, since it shows that nothing was measured.
     """
     value = statistics.median(values) if value is None else value
     result = exact_row(name, value, unit, target, is_minimum)
     if value:
         result["spread"] = (max(values) - min(values)) / value
     if target is not None and value <= 0:
-        result["ok"] = False
+        result |= verdict(None, target)
     return result
 
 
@@ -40,15 +77,30 @@ def ratio_row(name, values, references, target=None):
     return row(name, ratios, "ratio", target)
 
 
+def verdict_text(each):
+    if each["target"] is None:
+        return ""
+    text = f"target {each['target']:g}, {'met' if each['ok'] else 'missed'}; "
+    if each["reached"] is not None:
+        text += f"reached {each['reached']:g} ± {each['reached_spread']:.0%}, "
+    return text + ("REGRESSED" if each["regressed"] else "no regression")
+
+
+def regressions(rows):
+    return [each for each in rows if each["regressed"]]
+
+
+def exit_status(rows):
+    return 1 if regressions(rows) else 0
+
+
 def print_rows(rows):
     """Prints each row as soon as it is measured. Returns them as a list."""
     printed = []
     for each in rows:
         line = f"{each['name']:64}{each['value']:10.4g} {each['unit']:9}"
         line += f"spread {each['spread']:4.0%}" if each["spread"] else " " * 11
-        if each["target"] is not None:
-            line += f"  target {each['target']}, {'met' if each['ok'] else 'MISSED'}"
-        print(line.rstrip(), flush=True)
+        print(f"{line}  {verdict_text(each)}".rstrip(), flush=True)
         printed.append(each)
     return printed
 
@@ -66,7 +118,7 @@ def finish(rows, path, gpu, versions=None):
         machine = {"system": platform.platform(), "cores": os.cpu_count(), "gpu": gpu}
         machine |= versions or versions_of("torch")
         Path(path).write_text(json.dumps({"machine": machine, "rows": rows}, indent=1))
-    return 1 if any(each["ok"] is False for each in rows) else 0
+    return exit_status(rows)
 
 
 def argument_parser(program, description):

@@ -1,6 +1,8 @@
-"""Compares seqsync with Open MPI, Gloo and the limits of the machine. Started by tests/bench/compare,
-which installs and builds what this needs; see there for the usage.
+"""Compares seqsync with Open MPI, Gloo and the limits of the machine.
+
+tests/bench/compare installs and builds what this needs, starts it, and describes its usage.
 """
+
 import argparse
 import os
 import platform
@@ -12,6 +14,7 @@ import contenders
 import hosts
 import measure
 import plots
+import result_rows
 import rows
 import scenes
 import summary
@@ -22,8 +25,13 @@ def parse_arguments():
     parser.add_argument("--json", metavar="FILE", help="write machine, rows and samples there")
     parser.add_argument("--plots", metavar="FOLDER", help="write the PNG plots there")
     parser.add_argument("--quick", action="store_true", help="fewer sizes and rounds")
-    parser.add_argument("--only", metavar="SCENE", action="append", default=[],
-                        help="scenes whose names begin so; may be repeated")
+    parser.add_argument(
+        "--only",
+        metavar="SCENE",
+        action="append",
+        default=[],
+        help="scenes whose names begin so; may be repeated",
+    )
     parser.add_argument("--build", required=True, help=argparse.SUPPRESS)
     parser.add_argument("--python", required=True, help=argparse.SUPPRESS)
     for option in ("--libcrypto", "--tls-python", "--baseline"):
@@ -33,7 +41,9 @@ def parse_arguments():
 
 def first_line(*words):
     done = subprocess.run(words, capture_output=True, text=True, check=False)
-    return (done.stdout or done.stderr).splitlines()[0].strip() if done.stdout or done.stderr else ""
+    return (
+        (done.stdout or done.stderr).splitlines()[0].strip() if done.stdout or done.stderr else ""
+    )
 
 
 def processor():
@@ -78,7 +88,10 @@ def main():
     names = [name for name, _ in comparison.scenes()]
     for prefix in arguments.only:
         if not any(name.startswith(prefix) for name in names):
-            print(f"error: no scene starts with {prefix}\n  scenes: {' '.join(names)}", file=sys.stderr)
+            print(
+                f"error: no scene starts with {prefix}\n  scenes: {' '.join(names)}",
+                file=sys.stderr,
+            )
             return 64
     machine = describe_machine(arguments)
     for key, value in machine.items():
@@ -87,7 +100,9 @@ def main():
     print(f"{'others':<10} {100 * comparison.others_busy:.0f} % of the processors\n\n{rows.HEADER}")
     interrupted = False
     try:
-        comparison.run(arguments.only, lambda text: print(f"-- {text}", file=sys.stderr, flush=True))
+        comparison.run(
+            arguments.only, lambda text: print(f"-- {text}", file=sys.stderr, flush=True)
+        )
     except KeyboardInterrupt:
         interrupted = True
     if arguments.json:
@@ -101,9 +116,13 @@ def main():
     print(f"\n{len(met)} of {len(targets)} targets are met; not met:")
     for row in table.failed():
         print("  " + rows.line(row, why=False))
+    regressed = result_rows.regressions(table.rows)
+    print(f"\n{len(regressed)} rows have regressed or were not measured")
+    for row in regressed:
+        print("  " + rows.line(row, why=False))
     if interrupted:
         return 128 + signal.SIGINT
-    return 1 if table.failed() else 0
+    return result_rows.exit_status(table.rows)
 
 
 sys.exit(main())

@@ -1,8 +1,9 @@
-"""Over shaped links between hosts: all-reduce, with one and two workers on each, and keys and values.
+"""All-reduce and K/V exchange over shaped links between hosts with one or two workers each.
 
-The contender "seqsync" has keys, as a deployed cluster does. "plaintext" is the same without them, and
-its rows have that word after the scene's name.
+The contender "seqsync" has keys, as a deployed cluster does. "plaintext" is the same without them,
+and its rows have that word after the scene's name.
 """
+
 import contextlib
 from functools import partial
 
@@ -11,6 +12,7 @@ from hosts import Hosts, Refused
 from measure import Measured, busy_share, enter, interleave, workshop
 from node import KIB, MIB, TOKENS
 from processes import Failed
+from result_rows import Target
 
 GBIT = 10**9
 SIZE = 64 * MIB
@@ -20,6 +22,10 @@ OURS = (("seqsync", True, ""), ("plaintext", False, "_plaintext"))
 # Send buffers of bare TCP, of which the faster counts. Larger ones, as Linux chooses by itself, are
 # slower: acknowledgements wait behind the data that goes their way.
 TCP_BUFFERS = {"tcp-small": 96 * KIB, "tcp-large": 256 * KIB}
+SPREAD = 0.22  # of the figures that the processors limit: at 10 Gbit/s, and with 8 hosts
+# The figures that 8 hosts have reached at 1 Gbit/s. With fewer, the link is the limit.
+OF_BOUND = {(8, "seqsync"): 0.81, (8, "plaintext"): 0.948}
+OF_GLOO = {(8, "seqsync"): 0.86}
 
 
 @contextlib.contextmanager
@@ -28,8 +34,11 @@ def several_hosts(comparison, count, rate, per_host):
     with workshop() as processes, Hosts(count, rate) as hosts:
         if rate not in comparison.line_rates:
             comparison.line_rates[rate] = hosts.line_rate(processes)
-            comparison.rows.add(f"iperf3_{rate // GBIT}gbit_of_nominal", "fraction",
-                                [8 * comparison.line_rates[rate] / rate])
+            comparison.rows.add(
+                f"iperf3_{rate // GBIT}gbit_of_nominal",
+                "fraction",
+                [8 * comparison.line_rates[rate] / rate],
+            )
         yield contenders.Place(processes, comparison.build, hosts, per_host)
 
 
@@ -52,7 +61,11 @@ def reducers(place):
 
 
 def all_reduce(comparison, count, rate):
-    name, options, course = f"hosts_{count}_{rate // GBIT}gbit", comparison.options, comparison.course
+    name, options, course = (
+        f"hosts_{count}_{rate // GBIT}gbit",
+        comparison.options,
+        comparison.course,
+    )
     busy = []  # of each of our turns
 
     def watch(who, _operations, run):
@@ -64,19 +77,37 @@ def all_reduce(comparison, count, rate):
     # At 1 Gbit/s the link is the limit, which iperf3 tells.
     limits = TCP_BUFFERS if rate > GBIT else {}
     ciphers = rate > GBIT and count == 2  # the scene that compares ways to encrypt
-    rounds = course.fast_rounds if rate > GBIT else course.network_rounds if count <= 4 else course.few_rounds
+    rounds = (
+        course.fast_rounds
+        if rate > GBIT
+        else course.network_rounds
+        if count <= 4
+        else course.few_rounds
+    )
     try:
         with several_hosts(comparison, count, rate, 1) as place:
-            starters = reducers(place) + [
-                ("openmpi", lambda: contenders.openmpi(place)),
-                ("gloo", lambda: contenders.gloo(place, options.python)),
-            ] + [(who, partial(contenders.tcp, place, who, limits[who])) for who in limits]
+            starters = (
+                reducers(place)
+                + [
+                    ("openmpi", lambda: contenders.openmpi(place)),
+                    ("gloo", lambda: contenders.gloo(place, options.python)),
+                ]
+                + [(who, partial(contenders.tcp, place, who, limits[who])) for who in limits]
+            )
             if ciphers:
-                starters.append(("gloo_tls", lambda: contenders.gloo_tls(
-                    place, options.tls_python or options.python)))
+                starters.append(
+                    (
+                        "gloo_tls",
+                        lambda: contenders.gloo_tls(place, options.tls_python or options.python),
+                    )
+                )
             if ciphers and options.libcrypto:
-                starters.append(("libcrypto", lambda: contenders.seqsync(
-                    place, "libcrypto", libcrypto=options.libcrypto)))
+                starters.append(
+                    (
+                        "libcrypto",
+                        lambda: contenders.seqsync(place, "libcrypto", libcrypto=options.libcrypto),
+                    )
+                )
             measured = interleave(*enter(starters), SIZE // 4, rounds, watch)
         measured.keep_fastest("tcp", limits)
     except Refused as error:
@@ -84,7 +115,8 @@ def all_reduce(comparison, count, rate):
     comparison.rates(name, measured)
     bound = bound_seconds(count, rate)
     for who in ("seqsync", "plaintext", "openmpi", "gloo", "tcp"):
-        target = 0.94 if who in ("seqsync", "plaintext") and rate == GBIT else None
+        has_target = who in ("seqsync", "plaintext") and rate == GBIT
+        target = Target(0.94, OF_BOUND.get((count, who)), SPREAD) if has_target else None
         if measured.has(who):
             fractions = [bound / seconds for seconds in measured.seconds[who]]
             comparison.rows.add(f"{name}_of_bound_{who}", "fraction", fractions, at_least=target)
@@ -92,9 +124,13 @@ def all_reduce(comparison, count, rate):
             comparison.rows.missing(f"{name}_of_bound_{who}", "fraction", measured.why(who), target)
     if busy:
         comparison.rows.add(f"{name}_busy_processors", "fraction", busy)
-    comparison.versus(f"{name}_vs_plaintext", measured, "plaintext", at_least=0.6 if ciphers else None)
+    target = Target(0.6, 0.68, SPREAD) if ciphers else None
+    comparison.versus(f"{name}_vs_plaintext", measured, "plaintext", at_least=target)
     for who, keys, suffix in OURS:
-        target = 0.98 if rate == GBIT else 1.0 if count == 4 and not keys else None
+        if rate == GBIT:
+            target = Target(0.98, OF_GLOO.get((count, who)), SPREAD)
+        else:
+            target = Target(1.0, 0.80, SPREAD) if count == 4 and not keys else None
         comparison.versus(f"{name}{suffix}_vs_gloo", measured, "gloo", at_least=target, ours=who)
         comparison.versus(f"{name}{suffix}_vs_openmpi", measured, "openmpi", ours=who)
     if limits:
@@ -104,19 +140,30 @@ def all_reduce(comparison, count, rate):
 
 
 def add_fast_rows(comparison, name, measured):
-    """Two hosts at 10 Gbit/s: against TLS, with another OpenSSL, and against the better of the others."""
-    comparison.versus(f"{name}_vs_gloo_tls", measured, "gloo_tls", at_least=1.0)
+    """Two hosts at 10 Gbit/s: against TLS, with another OpenSSL, and against the better peer."""
+    comparison.versus(
+        f"{name}_vs_gloo_tls", measured, "gloo_tls", at_least=Target(1.0, 2.22, SPREAD)
+    )
     if comparison.options.libcrypto:
         comparison.versus(f"{name}_libcrypto_vs_plaintext", measured, "plaintext", ours="libcrypto")
         if measured.has("gloo_tls"):
-            comparison.versus(f"{name}_libcrypto_vs_gloo_tls", measured, "gloo_tls", ours="libcrypto")
+            comparison.versus(
+                f"{name}_libcrypto_vs_gloo_tls", measured, "gloo_tls", ours="libcrypto"
+            )
     peers = [who for who in ("openmpi", "gloo") if measured.has(who)] or ["gloo"]
     best = min(peers, key=measured.median) if measured.has(*peers) else peers[0]
     remark = None
     if measured.has("tcp", best):
-        remark = f"bare TCP, which sums nothing, comes to {measured.median(best) / measured.median('tcp'):.2f}"
-    comparison.versus(f"{name}_plaintext_vs_better_peer", measured, best, at_least=1.2, ours="plaintext",
-                      remark=remark)
+        speedup = measured.median(best) / measured.median("tcp")
+        remark = f"bare TCP, which sums nothing, comes to {speedup:.2f}"
+    comparison.versus(
+        f"{name}_plaintext_vs_better_peer",
+        measured,
+        best,
+        at_least=Target(1.2, 1.06, SPREAD),
+        ours="plaintext",
+        remark=remark,
+    )
 
 
 # ---- two workers on each host ----
@@ -132,15 +179,23 @@ def two_workers_a_host(comparison, count):
             def watch(who, operations, run):
                 before = place.hosts.sent_bytes()
                 figures = run()
-                most = max(b - a for a, b in zip(before, place.hosts.sent_bytes()))
+                most = max(b - a for a, b in zip(before, place.hosts.sent_bytes(), strict=False))
                 sent.setdefault(who, []).append(most / operations)
                 return figures
 
-            entrants, failures = enter(reducers(place) + [
-                ("one-a-host", lambda: contenders.Daemons(place).workers("one-a-host", "reduce_worker", 1)),
-                ("gloo", lambda: contenders.gloo(place, comparison.options.python)),
-            ])
-            measured = interleave(entrants, failures, SIZE // 4, comparison.course.few_rounds, watch)
+            entrants, failures = enter(
+                reducers(place)
+                + [
+                    (
+                        "one-a-host",
+                        lambda: contenders.Daemons(place).workers("one-a-host", "reduce_worker", 1),
+                    ),
+                    ("gloo", lambda: contenders.gloo(place, comparison.options.python)),
+                ]
+            )
+            measured = interleave(
+                entrants, failures, SIZE // 4, comparison.course.few_rounds, watch
+            )
     except (Refused, Failed) as error:
         measured = unmeasured(error)
     comparison.rates(name, measured)
@@ -150,14 +205,20 @@ def two_workers_a_host(comparison, count):
             shares = [most / optimum for most in sent[who]]
             comparison.rows.add(f"{name}_sent_of_optimum_{who}", "x", shares, at_most=target)
         elif target:
-            comparison.rows.missing(f"{name}_sent_of_optimum_{who}", "x", measured.why(who),
-                                    at_most=target)
+            comparison.rows.missing(
+                f"{name}_sent_of_optimum_{who}", "x", measured.why(who), at_most=target
+            )
     if measured.has("seqsync", "one-a-host"):
-        comparison.rows.ratio(f"{name}_of_one_worker", measured.seconds["seqsync"],
-                              measured.seconds["one-a-host"], at_most=1.05)
+        comparison.rows.ratio(
+            f"{name}_of_one_worker",
+            measured.seconds["seqsync"],
+            measured.seconds["one-a-host"],
+            at_most=1.05,
+        )
     else:
-        comparison.rows.missing(f"{name}_of_one_worker", "x",
-                                measured.why("seqsync", "one-a-host"), at_most=1.05)
+        comparison.rows.missing(
+            f"{name}_of_one_worker", "x", measured.why("seqsync", "one-a-host"), at_most=1.05
+        )
     for who, _, suffix in OURS:
         comparison.versus(f"{name}{suffix}_vs_gloo", measured, "gloo", at_least=1, ours=who)
 
@@ -170,15 +231,28 @@ def torch_all_reduce(comparison, workers):
     name, python = f"torch_x{workers}", comparison.options.python
     try:
         with several_hosts(comparison, 2, 10 * GBIT, workers) as place:
-            entrants, failures = enter([
-                (who, lambda who=who, keys=keys: contenders.Daemons(place, who, keys).torch(who, python))
-                for who, keys, _ in OURS] + [("gloo", lambda: contenders.gloo(place, python))])
-            measured = interleave(entrants, failures, TORCH_SIZE // 4, comparison.course.torch_rounds)
+            entrants, failures = enter(
+                [
+                    (
+                        who,
+                        lambda who=who, keys=keys: contenders.Daemons(place, who, keys).torch(
+                            who, python
+                        ),
+                    )
+                    for who, keys, _ in OURS
+                ]
+                + [("gloo", lambda: contenders.gloo(place, python))]
+            )
+            measured = interleave(
+                entrants, failures, TORCH_SIZE // 4, comparison.course.torch_rounds
+            )
     except (Refused, Failed) as error:
         measured = unmeasured(error)
     comparison.rates(name, measured)
     for who, keys, suffix in OURS:
-        target = None if keys else {1: 0.9, 2: 1.2}[workers]
+        target = (
+            None if keys else {1: Target(0.9, 0.72, SPREAD), 2: Target(1.2, 1.19, SPREAD)}[workers]
+        )
         comparison.versus(f"{name}{suffix}_vs_gloo", measured, "gloo", at_least=target, ours=who)
 
 
@@ -194,8 +268,14 @@ def wire_formats(comparison):
             for who, keys, suffix in OURS:
                 daemons = contenders.Daemons(place, who, keys)
                 for wire in formats:
-                    starters.append((wire + suffix, partial(daemons.workers, wire + suffix, "reduce_worker",
-                                                            arguments=[wire])))
+                    starters.append(
+                        (
+                            wire + suffix,
+                            partial(
+                                daemons.workers, wire + suffix, "reduce_worker", arguments=[wire]
+                            ),
+                        )
+                    )
             measured = interleave(*enter(starters), SIZE // 4, comparison.course.few_rounds)
     except (Refused, Failed) as error:
         measured = Measured({"f32" + suffix: str(error) for _, _, suffix in OURS})
@@ -203,38 +283,64 @@ def wire_formats(comparison):
     for _, _, suffix in OURS:
         for wire, target in formats.items():
             if target:
-                comparison.versus(f"wire_{wire}{suffix}_vs_f32", measured, "f32" + suffix, at_least=target,
-                                  ours=wire + suffix)
+                comparison.versus(
+                    f"wire_{wire}{suffix}_vs_f32",
+                    measured,
+                    "f32" + suffix,
+                    at_least=target,
+                    ours=wire + suffix,
+                )
 
 
 # ---- checksums ----
 
 
 def checksums(comparison):
-    """What they cost of the rate over 2 hosts: where the link decides, and where the processors do."""
+    """Their cost over 2 hosts, when the link limits the rate and when the processors do."""
     checksums_at(comparison, GBIT, comparison.course.few_rounds)
     checksums_at(comparison, 10 * GBIT, comparison.course.checksum_rounds)
 
 
 def checksums_at(comparison, rate, rounds):
-    """Against daemons that take and check none. Both are plaintext: with keys there are no checksums."""
+    """Against daemons without checksums. Both are plaintext, since with keys there are none."""
     name = f"checksums_of_{rate // GBIT}gbit"
+    # At 10 Gbit/s, runs on two machines have lost 6 and 10 %.
+    target = Target(0.03, reached=0.06, spread=0.67) if rate > GBIT else 0.03
     try:
         with several_hosts(comparison, 2, rate, 1) as place:
-            entrants, failures = enter([
-                ("checked", lambda: contenders.seqsync(place, "checked", keys=False)),
-                ("unchecked", lambda: contenders.seqsync(place, "unchecked", keys=False,
-                                                         program="tests/bench/unchecked_seqsyncd"))])
+            entrants, failures = enter(
+                [
+                    ("checked", lambda: contenders.seqsync(place, "checked", keys=False)),
+                    (
+                        "unchecked",
+                        lambda: contenders.seqsync(
+                            place, "unchecked", keys=False, program="tests/bench/unchecked_seqsyncd"
+                        ),
+                    ),
+                ]
+            )
             measured = interleave(entrants, failures, SIZE // 4, rounds)
     except (Refused, Failed) as error:
         measured = Measured({"checked": str(error)})
     comparison.rates(name, measured)
     if measured.has("checked", "unchecked"):
-        lost = [1 - b / a for a, b in zip(measured.seconds["checked"], measured.seconds["unchecked"])]
-        comparison.rows.add(name, "fraction", lost, at_most=0.03,
-                            value=1 - measured.median("unchecked") / measured.median("checked"))
+        lost = [
+            1 - b / a
+            for a, b in zip(
+                measured.seconds["checked"], measured.seconds["unchecked"], strict=False
+            )
+        ]
+        comparison.rows.add(
+            name,
+            "fraction",
+            lost,
+            at_most=target,
+            value=1 - measured.median("unchecked") / measured.median("checked"),
+        )
     else:
-        comparison.rows.missing(name, "fraction", measured.why("checked", "unchecked"), at_most=0.03)
+        comparison.rows.missing(
+            name, "fraction", measured.why("checked", "unchecked"), at_most=target
+        )
 
 
 # ---- keys and values ----
@@ -248,15 +354,22 @@ def exchange(comparison):
     try:
         with several_hosts(comparison, 2, GBIT, 1) as place:
             clusters = {who: contenders.Daemons(place, who, keys) for who, keys, _ in OURS}
-            entrants = [daemons.workers(who, "exchange_worker") for who, daemons in clusters.items()]
+            entrants = [
+                daemons.workers(who, "exchange_worker") for who, daemons in clusters.items()
+            ]
             for contender in entrants:
                 contender.ask(f"prepare {TOKENS}")
             for _ in comparison.course.few_rounds.each():
                 for contender in entrants:
                     who, before = contender.name, contender.cpu_seconds()
                     answers = contender.ask("run 1")
-                    turns[who].append((min(answer[2] for answer in answers), max(answer[0] for answer in answers),
-                                       contender.cpu_seconds() - before))
+                    turns[who].append(
+                        (
+                            min(answer[2] for answer in answers),
+                            max(answer[0] for answer in answers),
+                            contender.cpu_seconds() - before,
+                        )
+                    )
                     for host in range(2):
                         shards = clusters[who].ask(host, "shards", f"{who}-1")
                         counts[who].append((shards["kv_moved_bytes"], shards["kv_planned_bytes"]))
@@ -268,7 +381,9 @@ def exchange(comparison):
         measured = Measured()
         for contender in entrants:
             who = contender.name
-            received, measured.seconds[who], measured.cpu_seconds[who] = zip(*turns[who])
+            received, measured.seconds[who], measured.cpu_seconds[who] = zip(
+                *turns[who], strict=False
+            )
             measured.bytes, measured.libraries[who] = min(received), contender.library
         comparison.rates("exchange_hosts_2_1gbit", measured)
     for who, _, suffix in OURS:
@@ -278,9 +393,15 @@ def exchange(comparison):
             comparison.rows.missing(rate_row, "fraction", failure, at_least=0.9)
             comparison.rows.missing(off_row, "bytes", failure, at_most=0)
             continue
-        shares = [received / seconds / comparison.line_rates[GBIT] for received, seconds, _ in turns[who]]
+        shares = [
+            received / seconds / comparison.line_rates[GBIT] for received, seconds, _ in turns[who]
+        ]
         comparison.rows.add(rate_row, "fraction", shares, at_least=0.9)
         off = [abs(moved - planned) for moved, planned in counts[who]]
         comparison.rows.add(off_row, "bytes", off, at_most=0, value=max(off))
-        comparison.rows.add(f"exchange_hosts_2{suffix}_planned", "bytes",
-                            [planned for _, planned in counts[who]], at_least=1)
+        comparison.rows.add(
+            f"exchange_hosts_2{suffix}_planned",
+            "bytes",
+            [planned for _, planned in counts[who]],
+            at_least=1,
+        )

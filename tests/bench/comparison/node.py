@@ -1,7 +1,9 @@
 """Inside one node: all-reduce by size, and keys and values that nobody copies."""
+
 import contenders
 from measure import Measured, enter, interleave, workshop
 from processes import Failed
+from result_rows import Target
 
 KIB, MIB = 1024, 1024 * 1024
 SMALL_MAX = 4 * KIB
@@ -9,14 +11,33 @@ MEMORY_SHARE = 0.5  # of what is free, for the buffers of all contenders
 TOKENS = 32 * KIB
 OF_LIMIT = 0.83
 OF_BASELINE = 0.95  # "no slower", with room for the scatter between two runs of one build
+SPREAD = 0.5  # of the figures that have been reached, which are the lower of 64 and 256 MiB
 # How many times as fast as whom, {workers: [(smallest size, {contender: times})]}.
 TARGETS = {
-    2: [(64 * MIB, {"openmpi": 3.2, "gloo": 4, "limit": OF_LIMIT}),
+    2: [
+        (
+            64 * MIB,
+            {
+                "openmpi": Target(3.2, 5.0, SPREAD),
+                "gloo": Target(4, 6.2, SPREAD),
+                "limit": Target(OF_LIMIT, 0.98, SPREAD),
+            },
+        ),
         (16 * MIB, {"openmpi": 1.6, "gloo": 4}),
-        (64 * KIB, {"openmpi": 1, "gloo": 2})],
-    4: [(64 * MIB, {"openmpi": 4, "gloo": 4, "limit": OF_LIMIT}),
+        (64 * KIB, {"openmpi": 1, "gloo": 2}),
+    ],
+    4: [
+        (
+            64 * MIB,
+            {
+                "openmpi": Target(4, 13.6, SPREAD),
+                "gloo": Target(4, 10.3, SPREAD),
+                "limit": Target(OF_LIMIT, 1.06, SPREAD),
+            },
+        ),
         (16 * MIB, {"openmpi": 3, "gloo": 4}),
-        (64 * KIB, {"openmpi": 1, "gloo": 2})],
+        (64 * KIB, {"openmpi": 1, "gloo": 2}),
+    ],
 }
 
 
@@ -40,12 +61,19 @@ def all_reduce(comparison, workers):
     with workshop() as processes:
         place = contenders.Place(processes, comparison.build, None, workers)
         baseline = contenders.Place(processes, comparison.options.baseline, None, workers)
-        entrants, failures = enter([
-            ("seqsync", lambda: contenders.seqsync(place, "seqsync")),
-            ("openmpi", lambda: contenders.openmpi(place)),
-            ("gloo", lambda: contenders.gloo(place, comparison.options.python)),
-            ("limit", lambda: contenders.limit(place)),
-        ] + ([("baseline", lambda: contenders.seqsync(baseline, "baseline"))] if baseline.build else []))
+        entrants, failures = enter(
+            [
+                ("seqsync", lambda: contenders.seqsync(place, "seqsync")),
+                ("openmpi", lambda: contenders.openmpi(place)),
+                ("gloo", lambda: contenders.gloo(place, comparison.options.python)),
+                ("limit", lambda: contenders.limit(place)),
+            ]
+            + (
+                [("baseline", lambda: contenders.seqsync(baseline, "baseline"))]
+                if baseline.build
+                else []
+            )
+        )
         for size in comparison.course.sizes:
             # A buffer a worker and one for the result, at most, with each contender.
             needed = len(entrants) * (workers + 1) * size
@@ -70,8 +98,12 @@ def add_rows(comparison, name, workers, size, measured):
     if size <= SMALL_MAX and workers == 2:
         add_small_rows(comparison.rows, name, measured)
     if comparison.options.baseline:
-        comparison.versus(f"{name}_vs_baseline", measured, "baseline",
-                          at_least=OF_BASELINE if size >= 64 * MIB else None)
+        comparison.versus(
+            f"{name}_vs_baseline",
+            measured,
+            "baseline",
+            at_least=OF_BASELINE if size >= 64 * MIB else None,
+        )
     for least, targets in TARGETS[workers]:
         if size >= least:
             for who, times in targets.items():
@@ -85,8 +117,9 @@ def add_small_rows(rows, name, measured):
     else:
         rows.missing(f"{name}_latency", "s", measured.why("seqsync"), at_most=15e-6)
     if measured.has("seqsync", "gloo"):
-        rows.ratio(f"{name}_of_gloo", measured.seconds["seqsync"], measured.seconds["gloo"],
-                   at_most=0.2)
+        rows.ratio(
+            f"{name}_of_gloo", measured.seconds["seqsync"], measured.seconds["gloo"], at_most=0.2
+        )
     else:
         rows.missing(f"{name}_of_gloo", "x", measured.why("seqsync", "gloo"), at_most=0.2)
 
@@ -107,5 +140,9 @@ def exchange(comparison):
         return
     copied = moved + sum(answer[2] for answer in answers)
     comparison.rows.add("exchange_one_node_copied", "bytes", [copied], at_most=0)
-    comparison.rows.add("exchange_one_node_read_in_place", "bytes",
-                        [sum(answer[1] for answer in answers)], at_least=1)
+    comparison.rows.add(
+        "exchange_one_node_read_in_place",
+        "bytes",
+        [sum(answer[1] for answer in answers)],
+        at_least=1,
+    )

@@ -1,24 +1,31 @@
 """The whole: the reference trainer, with one worker and with two."""
+
 import json
 import os
 import statistics
 
 from measure import workshop
 from processes import Failed
+from result_rows import TIME_SPREAD, Target
 
-SPEEDUP = 1.9  # 0.95 of twice
+SPEEDUP = Target(1.9, reached=1.10, spread=TIME_SPREAD)  # the goal is 0.95 of twice
 
 
 def training(comparison):
     """The reference trainer at 16384 tokens: two workers against one, in turns."""
     rows = comparison.rows
-    speedup, exposed = "training_16384_tokens_speedup_2_workers", "training_16384_tokens_exposed_wait"
+    speedup, exposed = (
+        "training_16384_tokens_speedup_2_workers",
+        "training_16384_tokens_exposed_wait",
+    )
     seconds, waits, kept_off = {1: [], 2: []}, [], []
     try:
         for _ in comparison.course.training_rounds.each():
             for workers, steps in seconds.items():
-                summary, = train(comparison, workers)
-                steps += summary["step_seconds"][1:]  # the first one touches all memory for the first time
+                (summary,) = train(comparison, workers)
+                steps += summary["step_seconds"][
+                    1:
+                ]  # the first one touches all memory for the first time
             waits.append(summary["exposed_wait_fraction"])
             kept_off.append(kept_off_share(summary))
     except Failed as error:
@@ -27,9 +34,14 @@ def training(comparison):
         return
     rows.add("training_16384_tokens_step_seconds_1_worker", "s", seconds[1])
     rows.add("training_16384_tokens_step_seconds_2_workers", "s", seconds[2])
-    missed = statistics.median(seconds[1]) / statistics.median(seconds[2]) < SPEEDUP
-    rows.ratio(speedup, seconds[1], seconds[2], at_least=SPEEDUP,
-               remark=machine_speedup(comparison, seconds[1]) if missed else None)
+    missed = statistics.median(seconds[1]) / statistics.median(seconds[2]) < SPEEDUP.goal
+    rows.ratio(
+        speedup,
+        seconds[1],
+        seconds[2],
+        at_least=SPEEDUP,
+        remark=machine_speedup(comparison, seconds[1]) if missed else None,
+    )
     rows.add(exposed, "fraction", waits, at_most=0.03)
     rows.add("training_16384_tokens_kept_off_processors", "fraction", kept_off)
 
@@ -41,13 +53,15 @@ def machine_speedup(comparison, alone):
         apart = train(comparison, 1, at_once=2)
     except Failed as error:
         return f"and two trainings at once fail: {error}"
-    times = sum(statistics.median(alone) / statistics.median(one["step_seconds"][1:]) for one in apart)
+    times = sum(
+        statistics.median(alone) / statistics.median(one["step_seconds"][1:]) for one in apart
+    )
     return f"two trainings of one worker each, at once, come to {times:.2f} times one alone"
 
 
 def kept_off_share(summary):
-    """Of the workers' time: neither computing nor waiting for each other, since somebody else had the
-    processor. Whoever is kept off it for longer is waited for."""
+    """Of the workers' time: neither computing nor waiting for each other, since somebody else had
+    the processor. Whoever is kept off it for longer is waited for."""
     ranks = summary["ranks"]
     whole = sum(rank["train_seconds"] for rank in ranks)
     own = sum(rank["cpu_seconds"] + rank["wait_fraction"] * rank["train_seconds"] for rank in ranks)
@@ -65,7 +79,11 @@ def train(comparison, workers, at_once=1):
             os.mkdir(out)
             argv = [os.path.join(build, "client/ctl/seqctl"), "run", "--workers", str(workers)]
             argv += ["--step-timeout", "30min", "--"]
-            argv += [os.path.join(build, "client/trainer/seqsync-trainer"), "--synthetic", "--quiet"]
+            argv += [
+                os.path.join(build, "client/trainer/seqsync-trainer"),
+                "--synthetic",
+                "--quiet",
+            ]
             argv += ["--no-evaluation", "--size", "256x256", "--frames", "32", "--out", out]
             argv += ["--layers", str(course.training_layers), "--steps", str(course.training_steps)]
             started.append((processes.start(name, argv, {"OPENBLAS_NUM_THREADS": "1"}), out))

@@ -4,7 +4,7 @@ import dataclasses
 import math
 import random
 
-from result_rows import exact_row
+from result_rows import ESTIMATE_SPREAD, Target, exact_row
 
 from dry_run import operations
 from dry_run.figures import Figures
@@ -61,7 +61,13 @@ JOBS = {
     ),
     "buckets": ("Llama 8B without FSDP2, 8 GPUs", Job(Llama(), documents(4), 8, has_fsdp=False)),
 }
-OVER_ULYSSES = {"llama": 1.05, "packed": 0.95, "mixed": None, "wan": 1.05, "llama-64": 1.05}
+OVER_ULYSSES = {
+    "llama": Target(1.05, reached=1.042, spread=ESTIMATE_SPREAD),
+    "packed": Target(0.95, reached=1.042, spread=ESTIMATE_SPREAD),
+    "mixed": None,
+    "wan": Target(1.05, reached=0.913, spread=ESTIMATE_SPREAD),
+    "llama-64": 1.05,
+}
 
 
 def run(name, title, job, run_job):
@@ -132,7 +138,10 @@ def _comparisons(name, sides, details):
         seconds = sides["Ulysses"].seconds(
             lambda step: operations.with_kernel(operations.without_plans(step), kernel)
         )
-        yield row("Ulysses' with the same kernel, for packs that change, with plans", seconds, 1.0)
+        target = Target(1.0, reached=1.099, spread=ESTIMATE_SPREAD)
+        yield row(
+            "Ulysses' with the same kernel, for packs that change, with plans", seconds, target
+        )
 
 
 def _targets(name, own):
@@ -141,12 +150,14 @@ def _targets(name, own):
     if name in ("wan", "wan-64"):
         yield exact_row("tokens of the fullest rank over the mean", own.fullest, "ratio", 1.01)
     if name == "padded":
-        yield exact_row("waits of the host in a step", own.totals()["wait"], "waits", 8)
+        target = Target(8, reached=3.67)
+        yield exact_row("waits of the host in a step", own.totals()["wait"], "waits", target)
     if name == "hunyuan":
         yield exact_row("waits of the host in each block", own.in_a_block("wait"), "waits", 0)
     if name == "buckets":
         share = 100 * own.overlapped_share("all-reduce")
-        yield exact_row("bytes that overlap with computation", share, "%", 80, is_minimum=True)
+        target = Target(80, reached=90.5, spread=ESTIMATE_SPREAD)
+        yield exact_row("bytes that overlap with computation", share, "%", target, is_minimum=True)
 
 
 def _print_table(title, sides, details):

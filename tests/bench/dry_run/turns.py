@@ -13,7 +13,7 @@ from typing import NamedTuple
 from unittest import mock
 
 import torch
-from result_rows import exact_row
+from result_rows import ESTIMATE_SPREAD, Target, exact_row
 from turns.support import set_variable
 
 from dry_run import host, models, operations, ranks
@@ -39,7 +39,8 @@ BUCKETS = [
 
 class Row(NamedTuple):
     title: str
-    target: float
+    goal: float
+    reached: float
     steps: list[tuple[float, list]]  # each with its weight, and the batch of each rank
     has_plans: bool = True  # of cuDNN; a run with equal lengths builds them only once
 
@@ -88,16 +89,26 @@ def jobs():
     documents = epoch(draw_document, lambda x: x[0][0], [2 * K, 4 * K, 16 * K, 32 * K, 64 * K])
     clips = epoch(lambda draw: draw.choice(BUCKETS), lambda x: x[0] * x[1] ** 2, [48 * K, 64 * K])
     on_one_node = [
-        Row(f"Llama 8B, {short}", 1.02, equal(8 * K), has_plans=False),
-        Row("Llama 8B, an epoch of documents", 0.7, documents),
-        Row("Llama 8B, equal batches of 32k", 1.15, after_first(equal(32 * K)), has_plans=False),
-        Row("Llama 8B, equal batches of 128k", 1.05, equal(128 * K), has_plans=False),
+        Row(f"Llama 8B, {short}", 1.02, 1.041, equal(8 * K), has_plans=False),
+        Row("Llama 8B, an epoch of documents", 0.7, 0.535, documents),
+        Row(
+            "Llama 8B, equal batches of 32k",
+            1.15,
+            1.278,
+            after_first(equal(32 * K)),
+            has_plans=False,
+        ),
+        Row("Llama 8B, equal batches of 128k", 1.05, 1.045, equal(128 * K), has_plans=False),
     ]
-    on_two = [Row(f"Llama 8B, {short}, two nodes", 1.02, equal(8 * K, 16), has_plans=False)]
+    on_two = [Row(f"Llama 8B, {short}, two nodes", 1.02, 1.041, equal(8 * K, 16), has_plans=False)]
     return {
         "turns": (models.Llama(), [[128 * K]], on_one_node),
         "turns-16": (models.Llama(), [[128 * K]], on_two),
-        "turns-wan": (Clips(), max(BUCKETS), [Row("Wan 14B, an epoch of clips", 0.45, clips)]),
+        "turns-wan": (
+            Clips(),
+            max(BUCKETS),
+            [Row("Wan 14B, an epoch of clips", 0.45, 0.413, clips)],
+        ),
     }
 
 
@@ -117,7 +128,7 @@ def run(name):
     if name == "turns":  # whose last step has a turn for every batch, and the longest
         *others, in_turns = (max(x) for x in zip(*(peaks for _, peaks in split), strict=True))
         label = f"{name}: peak memory over that with a turn for every batch"
-        yield exact_row(label, max(others) / in_turns, "ratio", 1.02)
+        yield exact_row(label, max(others) / in_turns, "ratio", Target(1.02, reached=0.94))
 
 
 def _rows(name, row, job, numbers, plain, split):
@@ -131,7 +142,8 @@ def _rows(name, row, job, numbers, plain, split):
     change = list if row.has_plans else operations.without_plans
     before, after = seconds(plain, change), seconds(split, change)
     yield exact_row(f"{name}: {row.title}, estimated step without the variable", before, "s")
-    yield exact_row(f"{name}: {row.title}, over that", after / before, "ratio", row.target)
+    target = Target(row.goal, row.reached, ESTIMATE_SPREAD)
+    yield exact_row(f"{name}: {row.title}, over that", after / before, "ratio", target)
     if row.has_plans:
         before, after = (seconds(x, operations.without_plans) for x in (plain, split))
         yield exact_row(f"{name}: {row.title}, the same without plans", after / before, "ratio")

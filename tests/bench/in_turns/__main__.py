@@ -11,7 +11,16 @@ import tempfile
 from pathlib import Path
 
 import torch
-from result_rows import argument_parser, at_least, exact_row, finish, print_rows, row, versions_of
+from result_rows import (
+    Target,
+    argument_parser,
+    at_least,
+    exact_row,
+    finish,
+    print_rows,
+    row,
+    versions_of,
+)
 
 WARM_UP = 2  # steps
 DEADLINE_S = 900
@@ -39,7 +48,7 @@ def weights(rounds):
 
 
 def memory(rounds):
-    for ranks, target in (2, 0.6), (4, 0.33):
+    for ranks, target in (2, Target(0.6, reached=0.52)), (4, 0.33):
         runs = (train(ranks, is_split, "--steps", 3, "--activations") for is_split in (False, True))
         plain, split = (run["activations"] for run in runs)
         name = f"activations of the fullest of {ranks} ranks"
@@ -55,17 +64,21 @@ def times(rounds, *arguments):
 
 
 def mixed(rounds):
-    yield row("time on 2 ranks, images and clips", times(rounds, "--steps", 18), "ratio", 0.7)
+    ratios = times(rounds, "--steps", 18)
+    target = Target(0.7, reached=0.845, spread=0.12)
+    yield row("time on 2 ranks, images and clips", ratios, "ratio", target)
 
 
 def equal(rounds):
     ratios = times(rounds, "--steps", 6, "--frames", 13)
-    yield row("time on 2 ranks, equal clips", ratios, "ratio", 1.11)
+    target = Target(1.11, reached=1.219, spread=0.01)
+    yield row("time on 2 ranks, equal clips", ratios, "ratio", target)
 
 
 def short(rounds):
     ratios = times(rounds, "--steps", 32, "--first-frames", 13, "--frames", 4)
-    yield row("time on 2 ranks, short clips after a long one", ratios, "ratio", 1.03)
+    target = Target(1.03, reached=1.08, spread=0.06)
+    yield row("time on 2 ranks, short clips after a long one", ratios, "ratio", target)
 
 
 def main():

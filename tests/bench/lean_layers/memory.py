@@ -13,7 +13,7 @@ from typing import NamedTuple
 import mock_gpu
 import torch
 from dry_run.ranks import SETTINGS
-from result_rows import row
+from result_rows import Target, row
 from suite.gpu_ranks import run_on_gpus
 
 import seqsync.torch
@@ -164,19 +164,19 @@ def _kept_by_a_layer(family, prepare, field):
 
 def offloading_rows(family, args):
     """What a layer moves to the host on all ranks, over what it moves in one process."""
+    # Each with the figure that has been reached, for the worse of the models.
     ways = {
-        "save_on_cpu": _everything_on_the_host,
-        "checkpoints on the host": _checkpoints_on_the_host,
-        "a checkpoint function": _own_function,
+        "save_on_cpu": (_everything_on_the_host, 1.02),
+        "checkpoints on the host": (_checkpoints_on_the_host, 1.0),
+        "a checkpoint function": (_own_function, 1.0),
     }
-    for title, prepare in ways.items():
+    for title, (prepare, reached) in ways.items():
         shares = _on_gpus(_kept_by_a_layer, family, prepare, "on_host")
-        yield row(
-            f"{family.__name__}, {title}: host bytes / one process", [sum(shares)], "ratio", 1.1
-        )
+        name = f"{family.__name__}, {title}: host bytes / one process"
+        yield row(name, [sum(shares)], "ratio", Target(1.1, reached))
 
 
 def swapping_rows(family, args):
     shares = _on_gpus(_kept_by_a_layer, family, _block_swapping, "on_device")
     name = f"{family.__name__}, block swapping: activations of a rank / one process"
-    yield row(name, [max(shares)], "ratio", 0.55)
+    yield row(name, [max(shares)], "ratio", Target(0.55, reached=0.5))

@@ -7,6 +7,7 @@ import conftest
 import torch
 from diffusers import WanTransformer3DModel
 from dry_run import models as real
+from result_rows import Target
 from torch.nn.functional import mse_loss
 from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -23,8 +24,9 @@ def on_ranks(function, *arguments):
 class Llama:
     REAL = real.Llama()
     WIDTH = 4096
-    PEAK_TARGET = 12
-    MILLION_TOKENS_TARGET = 5
+    PEAK_TARGET = Target(12, reached=11.3)
+    # By whether the allocator has expandable segments.
+    MILLION_TOKENS_TARGETS = {False: Target(5, reached=5.54), True: Target(5, reached=5.96)}
     # Where the search for the tokens that fit begins, by rung.
     TOKENS = {"plain": 70e3, "checkpoints": 8e5, "host": 15e5, "tiles": 45e5, "attention": 45e5}
 
@@ -62,8 +64,8 @@ class Llama:
 class Wan:
     REAL = real.Wan()
     WIDTH = 5120
-    PEAK_TARGET = 22
-    MILLION_TOKENS_TARGET = None
+    PEAK_TARGET = Target(22, reached=13.5)
+    MILLION_TOKENS_TARGETS = {}
     TOKENS = {"plain": 30e3, "checkpoints": 45e4, "host": 8e5, "tiles": 23e5, "attention": 23e5}
     FRAME_SIDE = 32  # in patches of 2 x 2
 

@@ -7,7 +7,7 @@ median of the rounds' ratios.
 import time
 
 import torch
-from result_rows import ratio_row
+from result_rows import TIME_SPREAD, Target, ratio_row
 
 from lean_layers.ladder import RUNGS, Rung
 from lean_layers.models import on_ranks
@@ -16,6 +16,9 @@ LAYERS = 2
 HEAD_DIM = 32
 TILE_TOKENS = 512
 WARM_UP_STEPS = 2
+# The figures are those of the worse model and transport.
+TILES_TARGET = Target(1.15, reached=1.04, spread=TIME_SPREAD)
+ATTENTION_TARGET = Target(0.85, reached=0.85, spread=TIME_SPREAD)
 
 
 def _step_seconds(family, model, tokens):
@@ -58,7 +61,7 @@ def ladder_rows(family, args):
     reference, *others = _seconds(family, rungs, 128, 4096, "device", args.rounds)
     for name, seconds in zip(names, others, strict=True):
         title = f"{family.__name__}, {RUNGS[name].title}: CPU time / checkpoints"
-        yield ratio_row(title, seconds, reference, 1.15 if name == "tiles" else None)
+        yield ratio_row(title, seconds, reference, TILES_TARGET if name == "tiles" else None)
 
 
 def attention_rows(family, args):
@@ -67,4 +70,4 @@ def attention_rows(family, args):
     for transport in ("device", "daemon"):
         reference, kept = _seconds(family, rungs, 64, 8192, transport, args.rounds)
         title = f"{family.__name__}, mostly attention, {transport}: keep_attention / checkpoints"
-        yield ratio_row(title, kept, reference, 0.85)
+        yield ratio_row(title, kept, reference, ATTENTION_TARGET)

@@ -126,7 +126,7 @@ def rows(family, args):
             title = (
                 f"{family.__name__}, {rung.title}, {'expandable' if is_expandable else 'default'}"
             )
-            target = family.MILLION_TOKENS_TARGET if name == "tiles" else None
+            target = family.MILLION_TOKENS_TARGETS.get(is_expandable) if name == "tiles" else None
             label = f"{title}: tokens on {GPUS} x 80 GB"
             yield exact_row(label, fit.tokens / 1e6, "million", target, is_minimum=True)
             yield exact_row(f"{title}: reserved / allocated", fit.reserved_over_allocated, "ratio")

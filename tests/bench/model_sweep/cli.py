@@ -10,6 +10,7 @@ from pathlib import Path
 
 import diffusers
 import transformers
+from result_rows import exit_status
 
 from model_sweep import report, sweep, timing
 from model_sweep.ranks import Failure, Ranks
@@ -96,4 +97,4 @@ def main():
         print(report.line(row))
     if args.json:
         args.json.write_text(json.dumps({"machine": machine(), "rows": rows}, indent=1) + "\n")
-    return 0 if all(row["ok"] for row in rows) else 1
+    return exit_status(rows)

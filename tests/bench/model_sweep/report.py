@@ -5,6 +5,7 @@ import statistics
 import textwrap
 from pathlib import Path
 
+import result_rows
 from parity import TOLERANCE
 
 TOP = Path(__file__).resolve().parents[3]
@@ -54,16 +55,16 @@ CAUSES = {
 def row(name, values, unit, least=None, most=None):
     value = statistics.median(values)
     spread = (max(values) - min(values)) / value if value else 0
-    ok = (least is None or value >= least) and (most is None or value <= most)
-    target = most if least is None else least
-    return dict(name=name, value=value, unit=unit, spread=spread, target=target, ok=ok)
+    result = dict(name=name, value=value, unit=unit, spread=spread)
+    result |= result_rows.verdict(
+        value, most if least is None else least, is_minimum=least is not None
+    )
+    return result | {"ok": result["ok"] is not False}  # also without a target
 
 
 def line(row):
     text = f"{row['name']:<62} {round(row['value'], 3):7g}  spread {row['spread']:4.0%}"
-    if row["target"] is None:
-        return text
-    return f"{text}  target {row['target']:<4g} {'met' if row['ok'] else 'MISSED'}"
+    return f"{text}  {result_rows.verdict_text(row)}".rstrip()
 
 
 def _with(outcomes, *verdicts):

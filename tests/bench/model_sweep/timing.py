@@ -13,6 +13,7 @@ from pathlib import Path
 import diffusers
 import torch
 import transformers
+from result_rows import Target
 
 import seqsync.torch
 from model_sweep import catalogue, diffusion, language, measure
@@ -21,6 +22,15 @@ from model_sweep.report import TOP, row
 
 # The last commit in which adapters, not the sharded tensor, served Llama and Wan.
 BASE = "a3e76d3"
+COST_TARGETS = {
+    "HunyuanVideo": Target(0.65, reached=0.54, spread=0.30),
+    "Qwen3.5": Target(0.65, reached=0.71, spread=0.42),
+}
+SPEED_TARGETS = {
+    "Llama": Target(1.05, reached=1.04, spread=0.52),
+    "Wan": Target(1.05, reached=1.16, spread=0.43),
+    "padded Llama": Target(1.05, reached=1.02, spread=0.40),
+}
 DEADLINE_SECONDS, WARM_UP = 600, 2
 TOKENS = 2048
 
@@ -122,13 +132,23 @@ def _cost_rows(ranks, name, rounds):
         lambda: max(result[1:] for result in ranks.all(step, name, True)),
         lambda: ranks.first(step, name, False)[1:],
     )
-    yield row(f"{name}, CPU time of one of 2 ranks against one process", ratios, "ratio", most=0.65)
+    yield row(
+        f"{name}, CPU time of one of 2 ranks against one process",
+        ratios,
+        "ratio",
+        most=COST_TARGETS[name],
+    )
     saved = max(ranks.all(saved_bytes, name, True)) / ranks.first(saved_bytes, name, False)
-    yield row(f"{name}, saved activations of one of 2 ranks", [saved], "ratio", most=0.55)
+    yield row(
+        f"{name}, saved activations of one of 2 ranks",
+        [saved],
+        "ratio",
+        most=Target(0.55, reached=0.51),
+    )
 
 
 def cost_rows(rounds):
-    for name in ("HunyuanVideo", "Qwen3.5"):
+    for name in COST_TARGETS:
         with Ranks(2, DEADLINE_SECONDS) as ranks:
             yield from _cost_rows(ranks, name, rounds)
 
@@ -185,10 +205,10 @@ def _contender(stack, package):
     return timed
 
 
-def speed_rows(rounds, base, names=("Llama", "Wan", "padded Llama"), most=1.05):
+def speed_rows(rounds, base, targets=SPEED_TARGETS):
     packages = Path(seqsync.__file__).absolute().parent, _base_package(base)
     with contextlib.ExitStack() as stack:
         contenders = [_contender(stack, package) for package in packages]
-        for name in names:
+        for name, most in targets.items():
             ratios = _ratios(name, rounds, *(functools.partial(c, name) for c in contenders))
             yield row(f"{name}, step time against commit {BASE}", ratios, "ratio", most=most)

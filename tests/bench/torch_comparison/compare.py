@@ -17,6 +17,7 @@ sys.path += [str(TESTS / "bench"), str(TESTS / "python")]
 
 from comparison import hosts  # noqa: E402
 from model_sweep import report, timing  # noqa: E402
+from result_rows import Target, exit_status  # noqa: E402
 from torch_comparison import long_sequences, media_memory, own_clips, two_hosts  # noqa: E402
 from torch_comparison.contender import Contender  # noqa: E402
 
@@ -45,9 +46,14 @@ def step_rows(rounds):
     runs = [(name, False) for name in ("seqsync", "ulysses", "one")]
     seconds = _in_turns([*runs, ("seqsync", True), ("ulysses", True)], STEP_TOKENS, rounds)
     for name, peer, bf16, target in (
-        ("f32 step, speedup over DeepSpeed Ulysses", "ulysses", False, 1.25),
-        ("f32 step, speedup over one process with 2 threads", "one", False, 1.1),
-        ("bf16 step, speedup over DeepSpeed Ulysses", "ulysses", True, 1.2),
+        ("f32 step, speedup over DeepSpeed Ulysses", "ulysses", False, Target(1.25, 1.16, 0.30)),
+        (
+            "f32 step, speedup over one process with 2 threads",
+            "one",
+            False,
+            Target(1.1, 1.10, 0.53),
+        ),
+        ("bf16 step, speedup over DeepSpeed Ulysses", "ulysses", True, Target(1.2, 1.71, 0.45)),
     ):
         pairs = zip(seconds[peer, bf16], seconds["seqsync", bf16], strict=True)
         yield report.row(name, [theirs / ours for theirs, ours in pairs], "ratio", least=target)
@@ -57,7 +63,8 @@ def elastic_rows(rounds):
     """The difference is small beside the noise, so it takes five times the rounds."""
     seconds = _in_turns([("elastic", False), ("seqsync", False)], ELASTIC_TOKENS, 5 * rounds)
     ratios = [elastic / plain for elastic, plain in zip(*seconds.values(), strict=True)]
-    yield report.row("step of an elastic job against another", ratios, "ratio", most=1.02)
+    target = Target(1.02, reached=1.02, spread=0.73)
+    yield report.row("step of an elastic job against another", ratios, "ratio", most=target)
 
 
 def _activation_bytes(contender):
@@ -126,7 +133,7 @@ def main():
         "zero": long_sequences.zero_rows,
         "media": media_memory.rows,
         "traffic": long_sequences.traffic_rows,
-        "speed": lambda: timing.speed_rows(rounds, args.base, ["narrow Llama"], 1.1),
+        "speed": lambda: timing.speed_rows(rounds, args.base, {"narrow Llama": 1.1}),
         "million": long_sequences.million_rows,
     }
     parser.add_argument("--part", choices=parts, action="append", help="the default is all")
@@ -145,7 +152,7 @@ def main():
         sys.exit(f"error: cannot make the hosts of the parts packs, clips and own-link: {error}")
     if args.json:
         args.json.write_text(json.dumps({"machine": machine(), "rows": rows}, indent=1) + "\n")
-    return 0 if all(entry["ok"] for entry in rows) else 1
+    return exit_status(rows)
 
 
 if __name__ == "__main__":

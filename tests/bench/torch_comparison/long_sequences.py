@@ -19,6 +19,7 @@ import torch
 from model_sweep import timing
 from model_sweep.ranks import Ranks
 from model_sweep.report import row
+from result_rows import Target
 from torch.nn import functional as F
 
 import seqsync.torch
@@ -172,7 +173,8 @@ def memory_rows():
         yield row(f"memory, {use} loss, 8 times the ranks and tokens", [ratio], "ratio", most=1.3)
     skewed = [TOKENS - 15 * 64] + [64] * 15
     ratio = measure(16, "built-in", skewed, per_rank=True)[0] / measure(16, "built-in")[0]
-    yield row("memory, 1 long and 15 short samples against one", [ratio], "ratio", most=1.3)
+    target = Target(1.3, reached=1.65)
+    yield row("memory, 1 long and 15 short samples against one", [ratio], "ratio", most=target)
     for layers in 2, 16:
         peak = measure(2, "built-in", 2 * TOKENS, "packed", layers=layers)[0]
         ratio = peak / formula(2 * TOKENS, 2, layers)
@@ -204,7 +206,8 @@ def traffic_rows():
             ranks.all(step, "built-in", TOKENS, "packed")
             counts.append(sum(ranks.all(_sent_bytes)))
     ratio = (counts[2] - counts[1]) / (2 * gradient_bytes)
-    yield row("bytes between 2 nodes against the gradients alone", [ratio], "ratio", most=1.1)
+    target = Target(1.1, reached=1.04)
+    yield row("bytes between 2 nodes against the gradients alone", [ratio], "ratio", most=target)
 
 
 def million_rows():

@@ -5,16 +5,19 @@ import statistics
 
 from comparison import hosts
 from model_sweep.report import row
+from result_rows import TIME_SPREAD, Target
 from torch_comparison import batches
 from torch_comparison.contender import Contender
 
 LINKS = {"1 Gbit/s": 10**9, "100 Mbit/s": 10**8}
 NAMES = {"seqsync": "seqsync", "ulysses": "Ulysses", "ddp": "DDP"}
 TARGETS = {
-    ("1 Gbit/s", "ulysses"): 1.3,
-    ("1 Gbit/s", "ddp"): 1.45,
-    ("100 Mbit/s", "ulysses"): 2.0,
-    ("100 Mbit/s", "ddp"): 1.0,
+    ("1 Gbit/s", "ulysses"): Target(1.3, reached=1.45, spread=0.08),
+    ("1 Gbit/s", "ddp"): Target(1.45, reached=1.49, spread=0.08),
+    ("100 Mbit/s", "ulysses"): Target(2.0, reached=3.48, spread=0.08),
+    ("100 Mbit/s", "ddp"): Target(1.0, reached=1.38, spread=0.08),
+    ("1 Gbit/s", "worst batch"): Target(0.9, reached=0.95, spread=TIME_SPREAD),
+    ("100 Mbit/s", "worst batch"): Target(0.9, reached=1.04, spread=TIME_SPREAD),
 }
 
 
@@ -65,8 +68,10 @@ def rows(model, layers, rounds, plot):
             yield row(name, ratios, "ratio", least=TARGETS[link, peer] if has_targets else None)
         least = min(min(peers) / ours for ours, *peers in zip(*each.values(), strict=True))
         name = f"{model}, {link}, least speedup over the better peer of a batch"
-        yield row(name, [least], "ratio", least=0.9 if has_targets else None)
+        yield row(
+            name, [least], "ratio", least=TARGETS[link, "worst batch"] if has_targets else None
+        )
         name = f"{model}, {link}, bytes between the hosts against Ulysses"
-        most = 0.5 if has_targets and link == "1 Gbit/s" else None
+        most = Target(0.5, reached=0.28) if has_targets and link == "1 Gbit/s" else None
         yield row(name, [sent["seqsync"] / sent["ulysses"]], "ratio", most=most)
     plot(drawn, medians)

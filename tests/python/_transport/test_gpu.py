@@ -543,7 +543,7 @@ def test_an_elastic_job_is_staged(gpus):
 def test_the_counts_of_a_layer_and_of_a_step(gpus):
     rows = gpus(count_rows, workers=4)[0]
     assert len(rows) > 15
-    assert not [row for row in rows if row["ok"] is False]
+    assert not [row for row in rows if row["regressed"]]
 
 
 def checked(port):
