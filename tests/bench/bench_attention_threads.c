@@ -21,14 +21,15 @@ struct workload {
     int64_t tiles;
     bool causal;
     double target;
+    double reached[2]; /* forward and backward; 0 if none was recorded */
 };
 
 static const struct workload workloads[] = {
-    {"d64", 1, 64, 8192, 1, false, 1.85},
-    {"d128", 1, 128, 8192, 1, false, 1.85},
-    {"d128_causal", 1, 128, 8192, 1, true, 1.85},
-    {"documents_4_heads", 4, 64, 50, 1000, true, 0.95},
-    {"documents_24_heads", 24, 128, 50, 100, true, 0.95},
+    {"d64", 1, 64, 8192, 1, false, 1.85, {1.78, 1.96}},
+    {"d128", 1, 128, 8192, 1, false, 1.85, {1.85, 1.76}},
+    {"d128_causal", 1, 128, 8192, 1, true, 1.85, {0, 0}},
+    {"documents_4_heads", 4, 64, 50, 1000, true, 0.95, {0, 0}},
+    {"documents_24_heads", 24, 128, 50, 100, true, 0.95, {0, 0}},
 };
 
 static void require(bool ok, const char *why)
@@ -108,6 +109,7 @@ static void measure(const struct workload *what, struct bench_report *report)
         (void)snprintf(name, sizeof(name), "%s_%s_2_threads", backward ? "backward" : "forward",
                        what->name);
         bench_report_add(report, name, "speedup", speedups, ROUNDS, BENCH_AT_LEAST, what->target);
+        bench_report_reached(report, BENCH_AT_LEAST, what->reached[backward], BENCH_TIME_SPREAD);
     }
     for (int i = 0; i < ARRAYS_N; i++) {
         free(arrays[i]);

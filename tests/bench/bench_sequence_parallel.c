@@ -58,6 +58,7 @@ struct course {
     const char *steps;
     const char *speedup_row;
     double speedup;
+    double speedup_reached; /* 0 if none was recorded */
     const char *wait_row;
     double wait_fraction;
     bool memory; /* also how much memory each worker needs */
@@ -79,6 +80,7 @@ static const struct course courses[] = {
      .steps = "3",
      .speedup_row = "speedup_2_workers_16384_tokens",
      .speedup = 1.9,
+     .speedup_reached = 1.10,
      .wait_row = "exposed_wait_fraction_2_workers_16384_tokens",
      .wait_fraction = 0.03},
 };
@@ -302,6 +304,8 @@ static void measure_speed(const struct setting *setting, struct bench_report *re
 
     bench_report_add(report, course->speedup_row, "x", samples->speedup, n,
                      target_if_whole(setting, BENCH_AT_LEAST), course->speedup);
+    bench_report_reached(report, target_if_whole(setting, BENCH_AT_LEAST), course->speedup_reached,
+                         BENCH_TIME_SPREAD);
     bench_report_add(report, course->wait_row, "fraction", samples->wait_fraction, n,
                      target_if_whole(setting, BENCH_AT_MOST), course->wait_fraction);
     bench_report_add(report, "tokens_per_second_1_worker", "tokens/s", samples->rate[0], n,

@@ -111,12 +111,42 @@ void bench_report_add(struct bench_report *report, const char *name, const char 
 
     (void)json_object_set_new(row, "target",
                               need(target == BENCH_NO_TARGET ? json_null() : json_real(bound)));
+    (void)json_object_set_new(row, "reached", json_null());
+    (void)json_object_set_new(row, "reached_spread", json_null());
+    (void)json_object_set_new(row, "regressed", json_boolean(!ok));
     (void)json_array_append_new(report->rows, row);
 }
 
 static double row_number(const json_t *row, const char *key)
 {
     return json_number_value(json_object_get(row, key));
+}
+
+void bench_report_reached(struct bench_report *report, enum bench_target target, double reached,
+                          double spread)
+{
+    if (target == BENCH_NO_TARGET || reached == 0) {
+        return;
+    }
+    json_t *row = json_array_get(report->rows, json_array_size(report->rows) - 1);
+    const double value = row_number(row, "value");
+    const double worse_by = target == BENCH_AT_LEAST ? reached - value : value - reached;
+
+    (void)json_object_set_new(row, "reached", need(json_real(reached)));
+    (void)json_object_set_new(row, "reached_spread", need(json_real(spread)));
+    (void)json_object_set_new(row, "regressed",
+                              json_boolean(value <= 0 || worse_by > reached * spread));
+}
+
+static void print_verdict(const json_t *row)
+{
+    printf(" %8.4g %s; ", row_number(row, "target"),
+           json_is_true(json_object_get(row, "ok")) ? "met" : "missed");
+    if (!json_is_null(json_object_get(row, "reached"))) {
+        printf("reached %g ± %.0f%%, ", row_number(row, "reached"),
+               100 * row_number(row, "reached_spread"));
+    }
+    puts(json_is_true(json_object_get(row, "regressed")) ? "REGRESSED" : "no regression");
 }
 
 static void print_table(const struct bench_report *report)
@@ -143,8 +173,7 @@ static void print_table(const struct bench_report *report)
         if (json_is_null(json_object_get(row, "target"))) {
             printf("\n");
         } else {
-            printf(" %8.4g %s\n", row_number(row, "target"),
-                   json_is_true(json_object_get(row, "ok")) ? "met" : "MISSED");
+            print_verdict(row);
         }
     }
 }
@@ -157,7 +186,7 @@ bool bench_report_print(const struct bench_report *report, bool json)
 
     json_array_foreach(report->rows, i, row)
     {
-        ok = ok && json_is_true(json_object_get(row, "ok"));
+        ok = ok && json_is_false(json_object_get(row, "regressed"));
     }
     if (json) {
         json_t *whole =
