@@ -34,10 +34,10 @@ def finish(place):
     def finish_compare(process, status):
         output, progress = (text.decode() for text in process.communicate(timeout=600))
         logs = [path.read_text() for path in place.tmp.glob("seqsync-compare-*/*/output.txt")]
-        assert process.returncode == status, "\n".join([progress, output, *logs])
-        assert place.processes() == []
         for folder in re.findall(r"output of each run is in (\S+)/\*/", progress):
             shutil.rmtree(folder)
+        assert process.returncode == status, "\n".join([progress, output, *logs])
+        assert place.processes() == []
         return " ".join(f"{progress} {output}".split())
 
     return finish_compare
@@ -118,6 +118,7 @@ def test_a_plain_run_without_memory_is_a_result(compare, place):
 @pytest.mark.slow
 @pytest.mark.thorough
 def test_gpus_and_their_links_are_reported(start, finish, place):
+    place.environment["CUDA_VISIBLE_DEVICES"] = "0,1"
     output = finish(start(*TORCHRUN, TRAINER, "cuda", "bf16", under=[MOCK_GPUS]), 0)
     assert "peak GPU memory of the fullest rank" in output
     report = report_in(place)

@@ -60,6 +60,7 @@ def wrapped(model):
     if "zero" in OPTIONS:
         import deepspeed
 
+        deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # takes minutes to compile
         config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": 2}}
         engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
         return engine, engine.backward, engine.step

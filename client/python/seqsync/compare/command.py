@@ -107,7 +107,7 @@ def _run(runner: Runner, name: str, split: int | None) -> CommandRun:
 def _cause(output: str) -> str:
     """Returns the lines up to the first exception, since a launcher ends with its own summary."""
     traceback = output.find("Traceback (most recent call last)")
-    exception = re.compile(r"^(\[rank\d+\]: )?[\w.]+(Error|Exception)\b.*", re.M)
+    exception = re.compile(r"^(\[rank\d+\]: )?[\w.]+(Error|Exception)(: \S.*)?$", re.M)
     if traceback >= 0 and (found := exception.search(output, traceback)):
         output = output[: found.end()]
     return "\n".join(f"  | {line}" for line in output.splitlines()[-_SHOWN_LINES:])
