@@ -481,17 +481,24 @@ def training_events(
     backward: Function,
     next_batch: Function,
     enter_autocast: Function,
+    clip: Function,
     before_update: Function,
     after_update: Function,
 ) -> None:
     """Lets `seqsync-compare` follow any script. PyTorch has hooks only for optimizers.
 
-    The first three get the original function and its arguments.
+    The first four get the original function and its arguments.
     """
     torch = sys.modules["torch"]
     torch.autograd.backward = _around(torch.autograd.backward, backward)
     framework_methods(torch.utils.data.dataloader._BaseDataLoaderIter, {"__next__": next_batch})
     framework_methods(torch.autocast, {"__enter__": enter_autocast})
+    for name in "clip_grad_norm_", "get_total_norm":  # the second since PyTorch 2.6
+        if original := getattr(torch.nn.utils, name, None):
+            wrapped = _around(original, clip)
+            setattr(torch.nn.utils, name, wrapped)
+            if name in vars(torch.nn.utils.clip_grad):
+                setattr(torch.nn.utils.clip_grad, name, wrapped)
     optimizers = sys.modules["torch.optim.optimizer"]
     optimizers.register_optimizer_step_pre_hook(before_update)
     optimizers.register_optimizer_step_post_hook(after_update)

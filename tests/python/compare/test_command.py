@@ -37,6 +37,7 @@ def finish(place):
         for folder in re.findall(r"output of each run is in (\S+)/\*/", progress):
             shutil.rmtree(folder)
         assert process.returncode == status, "\n".join([progress, output, *logs])
+        place.wait_for_end("tee")
         assert place.processes() == []
         return " ".join(f"{progress} {output}".split())
 
@@ -62,8 +63,8 @@ def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place):
     assert "1 0.001, 0.002 2 batches, same" in output
     assert "Sequential: 6 of 6 batches were split, with 100% of their FLOPs" in output
     assert "such as in the working folder and out" in output
-    assert "plain run: has written out/step-1.txt, out/step-2.txt" in output
-    assert {x.name for x in place.folder.glob("out/*")} >= {"old.txt", "step-1.txt", "step-2.txt"}
+    assert "plain run: has written out/step-1.txt, out/step-2.txt, out/step-3.txt;" in output
+    assert len(list(place.folder.glob("out/*"))) == 4
 
     report = report_in(place)
     assert (report["verdict"], report["ranks"], report["gpus"]) == ("same", 2, [])
@@ -82,12 +83,14 @@ def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place):
         ("steps", "number of steps for the same data differs: step 1 takes 4 batches"),
         ("rate", "learning rate of step 1 is 0.003, 0.002 in the split run, and 0.001, 0.002"),
         ("scale", "the scale differs: the gradient of step 1 is 2 times the plain run's"),
+        ("scale clip", "the gradient of step 1 before clipping is 2 times the plain run's"),
+        ("scale zero", "the gradient of step 1 before clipping is 2 times the plain run's"),
         ("sample", "step 2 has other samples in the split run"),
     ],
-    ids=["steps", "rate", "scale", "sample"],
+    ids=["steps", "rate", "scale", "clipped-scale", "scale-in-zero", "sample"],
 )
 def test_a_planted_fault_is_named(compare, place, fault, text):
-    assert text in compare(fault, status=1).partition("DIFFERENT: ")[2]
+    assert text in compare(*fault.split(), status=1).partition("DIFFERENT: ")[2]
     assert len(report_in(place)["runs"]) == 3
 
 
@@ -95,7 +98,7 @@ def test_a_planted_fault_is_named(compare, place, fault, text):
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["fsdp", "zero", "lora", "bf16"])
 def test_other_ways_to_train_are_the_same(compare, place, kind):
-    output = compare(kind, status=0)
+    output = compare(kind, "clip", status=0)
     assert f"up to rounding in {'bfloat16' if kind == 'bf16' else 'float32'}" in output
     assert [step["batches"] for step in report_in(place)["runs"][1]["steps"]] == [2, 2, 2]
 
@@ -141,6 +144,11 @@ def test_a_failing_command_shows_its_error_and_leaves_no_process(start, finish, 
     assert "| no such data set" in output
     assert "UNDECIDED: the plain run has failed before the end of step 1" in output
     assert report_in(place)["verdict"] == "undecided"
+
+
+def test_it_spares_the_children_that_it_has_inherited(start, finish):
+    with_tee = "bash", "-c", 'exec "$@" > >(tee log)', "bash"
+    assert "UNDECIDED" in finish(start("true", under=with_tee), 2)
 
 
 def test_a_command_that_trains_nothing_does_not_pass(start, finish):

@@ -23,10 +23,12 @@ def vector(seed):
 
 def run(*changes, precision="float32"):
     """A run of 3 steps on one rank. Each of `changes` then gets it."""
-    model = SplitModel("Net", 3, 0, 1.0, 0.5, [("sort", "/home/me/net.py:7", 4096)], False)
+    model = SplitModel("Net", True, 3, 0, 1.0, 0.5, [("sort", "/home/me/net.py:7", 4096)], False)
     record = RankRecord(0, 1, 1, "", {}, precision=precision, peak_bytes=1 << 30, models=[model])
     for n in range(3):
-        record.steps.append(StepOfRank(1, n, 1, [0.1], vector(0), vector(1 + n), vector(4 + n), 1))
+        record.steps.append(
+            StepOfRank(1, n, 1, [0.1], [5.0], vector(0), vector(1 + n), vector(4 + n), 1)
+        )
     result = CommandRun("run", Ending.STOPPED, {0: record})
     for change in changes:
         change(result)
@@ -78,6 +80,7 @@ CASES = [
     ([noise(1)], [noise(0.01, 101)], DIFFERENT, "the gradient of step 1"),
     ([times(0.5)], [], DIFFERENT, "is 0.5 times"),
     ([times(2, "change")], [], DIFFERENT, "the change of the weights in step 1 is 2 times"),
+    ([times(2, "norms")], [], DIFFERENT, "step 1 before clipping is 2 times"),
     ([times(math.nan)], [], DIFFERENT, "differs by inf"),
     ([shortened], [], DIFFERENT, "the split run makes 2, and the plain run 3"),
     ([noise(1), OTHER_MASKS], [], UNDECIDED, "dropout"),
@@ -87,7 +90,7 @@ CASES = [
     ([other_samples(1)], [other_samples(2)], SAME, ""),  # such as the names of temporary files
     ([noise(1, name="weights")], [], DIFFERENT, "begins with other weights"),
     ([noise(1, name="weights")], [noise(1, 101, "weights")], UNDECIDED, "may resume"),
-    ([in_model(split_batches=0)], [], UNDECIDED, "has split nothing"),
+    ([in_model(is_trained=False)], [], UNDECIDED, "has split no training call"),
     ([ending(Ending.FAILED)], [], UNDECIDED, "has failed"),
     ([ending(Ending.OUT_OF_MEMORY)], [], UNDECIDED, "out of memory"),
 ]
@@ -107,7 +110,15 @@ def test_verdicts(of_split, of_second, outcome, text):
 def test_bfloat16_may_round_more_but_not_hide_a_scale():
     plain = run(precision="bfloat16")
     assert judge(plain, run(noise(0.03))).kind is SAME
-    assert judge(plain, run(noise(0.03), times(0.5))).kind is DIFFERENT
+    assert judge(plain, run(noise(0.03), times(1.09))).kind is UNDECIDED
+    assert judge(plain, run(noise(0.03), times(1.2))).kind is DIFFERENT
+    assert judge(plain, run(times(1.4, "change"))).kind is DIFFERENT
+
+
+def test_float16_may_skip_other_steps():
+    split = run(in_steps("batches", lambda x: x + 1))
+    assert judge(run(), split).kind is DIFFERENT
+    assert "overflow" in judge(run(precision="float16"), split).reason
 
 
 @pytest.mark.parametrize("change", [times(0, "change"), times(math.nan), times(math.nan, "change")])

@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 import torch
@@ -62,12 +63,13 @@ def wrapped(model):
 
         deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # takes minutes to compile
         config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": 2}}
+        config["gradient_clipping"] = 1e-3
         engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
         return engine, engine.backward, engine.step
     if "lora" in OPTIONS:
         from accelerate import Accelerator
 
-        model, _ = Accelerator(cpu=True).prepare(model, trained)
+        model = Accelerator(cpu=True).prepare_model(model, evaluation_mode=True)  # without DDP
     elif "fsdp" not in OPTIONS:
         model = nn.parallel.DistributedDataParallel(model)
 
@@ -75,6 +77,8 @@ def wrapped(model):
         if "lora" in OPTIONS:
             for weight in trained.parameters():
                 dist.all_reduce(weight.grad)
+        if "clip" in OPTIONS:
+            nn.utils.clip_grad_norm_(trained.parameters(), 1e-3)
         optimizer.step()
         optimizer.zero_grad()
 
@@ -100,6 +104,7 @@ def train(rank):
         if number % 2 == 0 or not is_planted("steps"):
             step()
         if "save" in OPTIONS and rank == 0:
+            time.sleep(0.5)  # a slow disk; the other rank goes on meanwhile
             Path("out", f"step-{number}.txt").write_text("a checkpoint")
         if "hang" in OPTIONS:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)

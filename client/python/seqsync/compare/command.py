@@ -14,6 +14,7 @@ import signal
 import sys
 import tempfile
 import time
+import traceback
 from pathlib import Path
 from typing import NoReturn
 
@@ -106,9 +107,9 @@ def _run(runner: Runner, name: str, split: int | None) -> CommandRun:
 
 def _cause(output: str) -> str:
     """Returns the lines up to the first exception, since a launcher ends with its own summary."""
-    traceback = output.find("Traceback (most recent call last)")
+    start = output.find("Traceback (most recent call last)")
     exception = re.compile(r"^(\[rank\d+\]: )?[\w.]+(Error|Exception)(: \S.*)?$", re.M)
-    if traceback >= 0 and (found := exception.search(output, traceback)):
+    if start >= 0 and (found := exception.search(output, start)):
         output = output[: found.end()]
     return "\n".join(f"  | {line}" for line in output.splitlines()[-_SHOWN_LINES:])
 
@@ -135,7 +136,17 @@ def _exit_on(number: int, _frame: object) -> NoReturn:
 
 
 def main() -> int:
-    options = _parse(sys.argv[1:])
+    """Python would end with the status 1 for an exception, which here means "different"."""
+    try:
+        return _main(_parse(sys.argv[1:]))
+    except OSError as error:  # such as a script without its first line
+        _say(f"error: {error}")
+    except Exception:
+        traceback.print_exc()
+    return VerdictKind.UNDECIDED
+
+
+def _main(options: argparse.Namespace) -> int:
     for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
         if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, _exit_on)
@@ -146,9 +157,6 @@ def main() -> int:
     try:
         result, runs = _compare(runner, options.split)
         keeps_output = result.kind is not VerdictKind.SAME
-    except OSError as error:  # such as a script without its first line
-        _say(f"error: {error}")
-        return VerdictKind.UNDECIDED
     finally:
         if not keeps_output:
             shutil.rmtree(folder, ignore_errors=True)

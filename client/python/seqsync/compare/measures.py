@@ -19,6 +19,7 @@ class StepOfRun:
     batches: int
     checksums: list[int]
     learning_rates: list[float]  # each value once
+    norms: list[float]
     weights: Projection
     gradient: Projection
     change: Projection
@@ -37,6 +38,7 @@ def steps_of(run: CommandRun) -> list[StepOfRun]:
                 batches=sum(x.batches for x in ranks),
                 checksums=[x.checksum for x in ranks],
                 learning_rates=list(dict.fromkeys(rates)),
+                norms=[value for x in ranks for value in x.norms],
                 weights=[value for x in ranks for value in x.weights],
                 gradient=[value for x in ranks for value in x.gradient],
                 change=[value for x in ranks for value in x.change],
@@ -59,15 +61,16 @@ def difference(reference: Projection, other: Projection) -> float:
     return distance / norm if norm else 0.0
 
 
-def common_factor(reference: Projection, other: Projection) -> float | None:
-    """Returns the factor between the two, if it explains nearly all of their difference."""
-    whole = difference(reference, other)
-    if not 0 < whole < math.inf:
-        return None
-    product = sum(a * b for a, b in zip(reference, other, strict=True))
-    factor = product / math.hypot(*reference) ** 2
-    rest = math.dist([factor * value for value in reference], other) / math.hypot(*reference)
-    return factor if rest < whole / 5 else None
+def common_factor(reference: Projection, other: Projection) -> tuple[float, float]:
+    """Returns the multiple of `reference` that is nearest to `other`, and the remaining difference.
+
+    Rounding is nearly orthogonal to a gradient, and so leaves the factor close to 1.
+    """
+    if not 0 < difference(reference, other) < math.inf:
+        return 1.0, 0.0
+    norm = math.hypot(*reference)
+    factor = sum(a * b for a, b in zip(reference, other, strict=True)) / norm**2
+    return factor, math.dist([factor * value for value in reference], other) / norm
 
 
 def have_equal_rates(a: StepOfRun, b: StepOfRun) -> bool:

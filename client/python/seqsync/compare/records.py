@@ -17,6 +17,7 @@ Projection = list[float]  # of many tensors; see probe/projection.py
 class ProbeRequest(NamedTuple):
     folder: str  # for the records
     steps: int
+    pid: int  # of seqsync-compare
 
     def encoded(self) -> str:
         return json.dumps(self)
@@ -34,6 +35,7 @@ class StepOfRank:
     checksum: int  # of those batches
     updates: int = 0  # ZeRO calls its optimizer once for each group of parameters
     learning_rates: list[float] = field(default_factory=list)
+    norms: list[float] = field(default_factory=list)  # of the gradient before it was clipped
     weights: Projection = field(default_factory=list)  # before the step
     gradient: Projection = field(default_factory=list)
     change: Projection = field(default_factory=list)
@@ -45,6 +47,7 @@ class SplitModel:
     """What seqsync says of a model; see `seqsync.torch.explain`."""
 
     name: str
+    is_trained: bool  # a call with gradients was split, which a teacher does not have
     split_batches: int
     whole_batches: int
     flops_share: float

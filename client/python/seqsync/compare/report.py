@@ -136,6 +136,7 @@ def _run_json(run: CommandRun, plain: CommandRun) -> dict[str, Any]:
         row: dict[str, Any] = {
             "learning_rates": list(map(_finite, step.learning_rates)),
             "batches": step.batches,
+            "norms_before_clipping": step.norms,
             "seconds": step.seconds,
         }
         if index < len(references):

@@ -20,7 +20,9 @@ from seqsync.compare import records
 from seqsync.compare.records import ProbeRequest, RankRecord
 
 _POLL_SECONDS = 0.2
-_LATE_RANK_SECONDS = 60  # after one rank has stopped, for the others to end their step
+# Once a rank has stopped, another may still be in its step, save a checkpoint, or wait for it.
+_LATE_RANK_SECONDS = 300  # without a sign of life, if some rank lacks a part of the last step
+_WAITING_RANK_SECONDS = 5  # likewise, if none does
 _TERMINATION_SECONDS = 10  # between SIGTERM and SIGKILL, and again after SIGKILL
 _LOG_BYTES_READ = 1 << 20  # from the end of the command's output
 _PR_SET_CHILD_SUBREAPER = 36
@@ -67,8 +69,9 @@ class Runner:
         folder = self.folder / name.replace(" ", "-")
         folder.mkdir()
         log = folder / "output.txt"
-        request = ProbeRequest(str(folder), self.steps)
+        request = ProbeRequest(str(folder), self.steps, os.getpid())
         kills_before = _kills_for_memory()
+        others = _descendants()  # such as a shell's `tee`, which this process has inherited
         _adopt_orphans()
         self.say(f"{name}: starting")
         try:
@@ -83,7 +86,8 @@ class Runner:
                 )
             ending = self._follow(name, process, folder)
         finally:
-            _end_all_processes([record.pid for record in records.read_all(folder).values()])
+            ranks = [record.pid for record in records.read_all(folder).values()]
+            _end_all_processes(ranks, spared=others)
         run = CommandRun(name, ending, records.read_all(folder), _end_of(log))
         was_killed = _kills_for_memory() > kills_before
         if not run.is_complete and (was_killed or _OUT_OF_MEMORY.search(run.output)):
@@ -91,28 +95,39 @@ class Runner:
         return run
 
     def _follow(self, name: str, process: subprocess.Popen[bytes], folder: Path) -> Ending:
-        started = last_progress = time.monotonic()
+        started = last_step = last_activity = time.monotonic()
         shown = 0
+        activity: object = None
         while True:
             status = process.poll()  # before the records, which are then final
             ranks = records.read_all(folder)
             now = time.monotonic()
             for number in range(shown + 1, _steps_of(ranks) + 1):
                 self.say(f"{name}: step {number} of {self.steps} after {now - started:.0f} s")
-                shown, last_progress = number, now
-            has_stopped = any(record.has_stopped for record in ranks.values())
-            if (has_stopped or status is not None) and self._have_all_steps(ranks):
-                return Ending.STOPPED
-            if status is not None:
+                shown, last_step = number, now
+            previous = activity
+            activity = ranks, [_written_mebibytes(record.pid) for record in ranks.values()]
+            if activity != previous:
+                last_activity = now
+            if status is not None and not self._have_all_steps(ranks):
                 return Ending.FAILED if status else Ending.FINISHED
-            if has_stopped and now > last_progress + _LATE_RANK_SECONDS:
+            if status is not None or self._has_come_to_rest(ranks, now - last_activity):
                 return Ending.STOPPED
-            if now > last_progress + self.timeout:
+            if now > last_step + self.timeout:
                 return Ending.TIMED_OUT
             time.sleep(_POLL_SECONDS)
 
+    def _has_come_to_rest(self, ranks: dict[int, RankRecord], quiet_seconds: float) -> bool:
+        """A rank never stops if it first waits for one that has."""
+        stopped = [record for record in ranks.values() if record.has_stopped]
+        if not stopped:
+            return False
+        if len(stopped) == stopped[0].world_size:
+            return True
+        limit = _WAITING_RANK_SECONDS if self._have_all_steps(ranks) else _LATE_RANK_SECONDS
+        return quiet_seconds > limit
+
     def _have_all_steps(self, ranks: dict[int, RankRecord]) -> bool:
-        """A rank may never stop, if it first waits for one that has."""
         ended = [record for record in ranks.values() if len(record.steps) == self.steps]
         if not ended or len(ended) < ended[0].world_size:
             return False
@@ -121,6 +136,13 @@ class Runner:
 
 def _steps_of(ranks: dict[int, RankRecord]) -> int:
     return max((len(record.steps) for record in ranks.values()), default=0)
+
+
+def _written_mebibytes(pid: int) -> int:
+    with contextlib.suppress(OSError):
+        for count in re.findall(r"^wchar: (\d+)", Path(f"/proc/{pid}/io").read_text(), re.M):
+            return int(count) >> 20
+    return 0
 
 
 def _environment(request: ProbeRequest, split: int | None) -> dict[str, str]:
@@ -155,27 +177,29 @@ def _adopt_orphans() -> None:
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def _descendants() -> list[int]:
+def _descendants(spared: Collection[int] = ()) -> list[int]:
     children = defaultdict(list)
     for path in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             _state, parent, *_ = (path / "stat").read_bytes().rpartition(b")")[2].split()
-            children[int(parent)].append(int(path.name))
+            if int(path.name) not in spared:
+                children[int(parent)].append(int(path.name))
     found = list(children[os.getpid()])
     for pid in found:
         found += children[pid]
     return found
 
 
-def _end_all_processes(ranks: Collection[int]) -> None:
+def _end_all_processes(ranks: Collection[int], spared: Collection[int]) -> None:
     """Ranks get no SIGTERM, on which trainers save a checkpoint. The others may clean up."""
     interrupts = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
     signal.pthread_sigmask(signal.SIG_BLOCK, interrupts)
     try:
-        for pid in _descendants():
+        for pid in _descendants(spared):
             _send(pid, signal.SIGKILL if pid in ranks else signal.SIGTERM)
         started = time.monotonic()
-        while (left := _descendants()) and time.monotonic() < started + 2 * _TERMINATION_SECONDS:
+        deadline = started + 2 * _TERMINATION_SECONDS
+        while (left := _descendants(spared)) and time.monotonic() < deadline:
             for pid in left:
                 if time.monotonic() > started + _TERMINATION_SECONDS:
                     _send(pid, signal.SIGKILL)

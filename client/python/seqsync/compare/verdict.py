@@ -20,6 +20,7 @@ from seqsync.compare.runs import CommandRun, Ending
 ROUNDING = {"float32": 1e-3, "tf32": 2e-2, "float16": 2e-2, "bfloat16": 1e-1}
 _NOISE_FACTOR = 2  # a limit is at least so many times the difference of two plain runs
 _FAULT_FACTOR = 3  # a difference of so many times its limit is a fault; less is undecided
+_SCALE_SHARE = 1 / 3  # of a gradient's limit, by which a common factor may differ from 1
 _GRADIENT_MAX = 0.25  # greater differences never count as the same, whatever the limit
 _CHANGE_MAX = 0.5
 _START_MAX = 1e-6  # of the initial weights
@@ -105,8 +106,8 @@ def _without_plain_run(plain: CommandRun, split: CommandRun) -> RunVerdict:
 
 
 def _nothing_compared(plain: CommandRun, split: CommandRun) -> RunVerdict | None:
-    if not any(x.split_batches and x.flops_share for x in measures.models_of(split)):
-        return _undecided("seqsync has split nothing, so the equal runs show nothing")
+    if not any(x.is_trained and x.flops_share for x in measures.models_of(split)):
+        return _undecided("seqsync has split no training call, so the equal runs show nothing")
     steps = measures.steps_of(plain)
     if not any(any(step.gradient) for step in steps):
         return _undecided("no optimizer has had a gradient other than 0")
@@ -126,6 +127,29 @@ def _same(plain: CommandRun, split: CommandRun, second: CommandRun | None) -> Ru
     )
 
 
+class _Aspect(NamedTuple):
+    name: str
+    runs: list[Projection]  # plain, split, and plain again
+    limit: float
+    most: float
+    scale_limit: float
+
+
+def _aspects(number: int, limit: float, *steps: StepOfRun) -> Iterator[_Aspect]:
+    """`limit` is that of the gradient."""
+    scale_limit = _SCALE_SHARE * limit
+    gradient = f"the gradient of step {number}"
+    yield _Aspect(gradient, [step.gradient for step in steps], limit, _GRADIENT_MAX, scale_limit)
+    norms = [step.norms for step in steps]
+    if len(set(map(len, norms))) == 1:  # or else one run was ended before it noted the last
+        yield _Aspect(f"{gradient} before clipping", norms, limit, _GRADIENT_MAX, scale_limit)
+    # Adam moves a weight by the sign of its gradient, which rounding can flip if it is small.
+    limit_of_change = 1.5 * math.sqrt(limit)
+    change = f"the change of the weights in step {number}"
+    changes = [step.change for step in steps]
+    yield _Aspect(change, changes, limit_of_change, _CHANGE_MAX, scale_limit)
+
+
 class _Judge:
     """Compares one aspect after another. Where two plain runs differ, it leaves that aspect out."""
 
@@ -140,6 +164,9 @@ class _Judge:
     def findings(self) -> Iterator[RunVerdict]:
         """Yields the causes before their effects."""
         if finding := self._start():
+            yield finding
+            return
+        if self._precision == "float16" and (finding := self._skipped_steps()):
             yield finding
             return
         yield from self._schedule()
@@ -160,6 +187,15 @@ class _Judge:
         if difference(plain, split) > _START_MAX:
             return _different("the split run begins with other weights")
         return None
+
+    def _skipped_steps(self) -> RunVerdict | None:
+        plain, split = ([step.batches for step in x] for x in (self._plain, self._split))
+        if plain == split:
+            return None
+        return _undecided(
+            "the runs make their steps after different numbers of batches. In float16, that may "
+            "be a step which only one run has skipped for an overflow; compare in another precision"
+        )
 
     def _schedule(self) -> Iterator[RunVerdict]:
         """These do not depend on rounding or on random numbers."""
@@ -191,7 +227,8 @@ class _Judge:
     ) -> RunVerdict | None:
         if plain.checksums == split.checksums or plain.checksums != second.checksums:
             return None
-        if self._has_other_masks and number > 1:  # which change all later random numbers
+        has_later_batches = number > 1 or plain.batches > len(plain.checksums)
+        if self._has_other_masks and has_later_batches:  # masks change all later random numbers
             return self._other_masks()
         return _different(f"step {number} has other samples in the split run")
 
@@ -201,13 +238,9 @@ class _Judge:
         # Once the weights differ, so do the gradients.
         limit = ROUNDING[self._precision] + self._drift
         self._drift += difference(plain.change, split.change)
-        gradients = plain.gradient, split.gradient, second.gradient
-        changes = plain.change, split.change, second.change
-        # Adam moves a weight by the sign of its gradient, which rounding can flip if it is small.
-        limit_of_change = 1.5 * math.sqrt(limit)
-        finding = self._within(f"the gradient of step {number}", gradients, limit, _GRADIENT_MAX)
-        what = f"the change of the weights in step {number}"
-        finding = finding or self._within(what, changes, limit_of_change, _CHANGE_MAX)
+        finding = None
+        for aspect in _aspects(number, limit, plain, split, second):
+            finding = finding or self._within(aspect)
         if finding and plain.checksums != second.checksums:
             return _undecided(
                 f"two plain runs have different samples in step {number}; give the data a fixed "
@@ -215,27 +248,28 @@ class _Judge:
             )
         return finding
 
-    def _within(
-        self, what: str, runs: tuple[Projection, Projection, Projection], limit: float, most: float
-    ) -> RunVerdict | None:
-        plain, split, second = runs
+    def _within(self, aspect: _Aspect) -> RunVerdict | None:
+        what = aspect.name
+        plain, split, second = aspect.runs
         found = difference(plain, split)
         noise = difference(plain, second)
         if math.isnan(found):
             return _undecided(f"{what} is not finite in the plain run")
-        if found <= min(max(limit, _NOISE_FACTOR * noise), most):
+        factor, rest = measures.common_factor(plain, split)
+        scale_error = abs(factor - 1) - rest / 2  # a large rest also moves the factor
+        fits = found <= min(max(aspect.limit, _NOISE_FACTOR * noise), aspect.most)
+        if fits and scale_error <= max(aspect.scale_limit, _NOISE_FACTOR * noise):
             return None
         if self._has_other_masks:
             return self._other_masks()
-        if noise > limit and found <= _FAULT_FACTOR * _NOISE_FACTOR * noise:
+        if noise > aspect.scale_limit and found <= _FAULT_FACTOR * _NOISE_FACTOR * noise:
             return _undecided(
                 f"two plain runs differ too, by {noise:.2g} in {what}; look for a seed from the "
                 "clock or a generator without one. The steps and learning rates are equal"
             )
-        factor = measures.common_factor(plain, split)
-        if factor is not None and found > min(_FAULT_FACTOR * limit, most):
+        if scale_error > max(_FAULT_FACTOR * aspect.scale_limit, rest):
             return _different(f"the scale differs: {what} is {factor:.3g} times the plain run's")
-        if found > _FAULT_FACTOR * limit:
+        if found > _FAULT_FACTOR * aspect.limit:
             return _different(f"{what} differs by {found:.2g} of its norm")
         advice = "" if self._precision == "float32" else "; compare in float32"
         return RunVerdict(

@@ -101,6 +101,7 @@ def update_split(record: RankRecord) -> None:
     record.models = [
         SplitModel(
             name=type(adapter.context.module).__name__,
+            is_trained=adapter.record.has_split_training,
             split_batches=report.batches.split,
             whole_batches=report.batches.whole,
             flops_share=report.split_share,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 import threading
 import time
@@ -28,7 +29,7 @@ from seqsync.compare.records import ProbeRequest, Projection, RankRecord, StepOf
 
 Function = Callable[..., Any]
 
-_STOPPED_SECONDS = 120  # for which a stopped rank waits for the command to end it
+_STOPPED_SECONDS = 3600  # for which a stopped rank waits for seqsync-compare to end it
 
 
 class _BeforeUpdate(NamedTuple):
@@ -46,6 +47,7 @@ class StepRecorder:
         self._batches = 0  # since the previous step
         self._checksum = 0
         self._is_in_outer_loader = False
+        self._norms: list[float] = []  # before clipping, since the previous update
         self._has_new_gradients = True  # so the next update begins a step
         self._open_backward_passes = 0  # a reentrant checkpoint has one inside another
         self._open_updates = 0  # an optimizer may call another
@@ -59,10 +61,12 @@ class StepRecorder:
             backward=self._backward,
             next_batch=self._next_batch,
             enter_autocast=self._enter_autocast,
+            clip=self._clip,
             before_update=_uncompiled(self._before_update),
             after_update=_uncompiled(self._after_update),
         )
         _patches.after_import("accelerate.data_loader", self._watch_loaders_of_accelerate)
+        _patches.after_import("deepspeed.runtime.engine", self._watch_deepspeed)
 
     def _clock(self) -> float:
         """Stands still while the probe works."""
@@ -129,6 +133,26 @@ class StepRecorder:
         finally:
             self._open_backward_passes -= 1
 
+    # Clipping, which would hide a wrong scale of the gradient
+
+    def _clip(self, original: Function, *args: Any, **kwargs: Any) -> object:
+        norm = original(*args, **kwargs)
+        self._norms += _uncompiled(_finite)(norm)
+        return norm
+
+    def _watch_deepspeed(self, module: ModuleType) -> None:
+        _patches.framework_methods(module.DeepSpeedEngine, {"step": self._step_of_deepspeed})
+
+    def _step_of_deepspeed(
+        self, original: Function, engine: Any, *args: Any, **kwargs: Any
+    ) -> object:
+        updates = self._updates
+        result = original(engine, *args, **kwargs)
+        if self._record and self._updates > updates:
+            self._record.steps[-1].norms += _finite(engine.get_global_grad_norm())
+            self._record.write(self._request.folder)
+        return result
+
     # Steps
 
     def _before_update(
@@ -136,6 +160,9 @@ class StepRecorder:
     ) -> None:
         self._open_updates += 1
         if self._open_updates > 1:
+            return
+        if getattr(optimizer, "found_inf", False):  # GradScaler has a fused optimizer skip it
+            self._before = None
             return
         has_closure = any(map(callable, [*args[1:], kwargs.get("closure")]))
         groups = optimizer.param_groups
@@ -146,13 +173,16 @@ class StepRecorder:
                 learning_rates=[float(x["lr"]) for x in groups if x.get("lr") is not None],
                 trained=trained,
                 weights=project(trained, self._updates),
-                gradient=None if has_closure else self._gradient(trained),
+                gradient=None if has_closure else self._gradient(optimizer, trained),
             )
 
-    def _gradient(self, trained: list[Tensor]) -> Tensor:
-        return project((weight.grad for weight in trained), self._updates)
+    def _gradient(self, optimizer: Optimizer, trained: list[Tensor]) -> Tensor:
+        """GradScaler leaves it to a fused optimizer to divide by the scale of the loss."""
+        scale = getattr(optimizer, "grad_scale", None)
+        gradient = project((weight.grad for weight in trained), self._updates)
+        return gradient / float(scale) if isinstance(scale, Tensor) else gradient
 
-    def _after_update(self, _optimizer: Optimizer, _args: object, _kwargs: object) -> None:
+    def _after_update(self, optimizer: Optimizer, _args: object, _kwargs: object) -> None:
         self._open_updates -= 1
         if self._open_updates or not (before := self._before):
             return
@@ -163,10 +193,12 @@ class StepRecorder:
             step = self._current_step(record)
             gradient = before.gradient
             if gradient is None:
-                gradient = self._gradient(before.trained)
+                gradient = self._gradient(optimizer, before.trained)
             change = project(before.trained, self._updates) - before.weights
             step.updates += 1
             step.learning_rates = list(dict.fromkeys(step.learning_rates + before.learning_rates))
+            step.norms += self._norms
+            self._norms = []
             step.weights = _plus(step.weights, before.weights)
             step.gradient = _plus(step.gradient, gradient)
             step.change = _plus(step.change, change)
@@ -199,13 +231,23 @@ class StepRecorder:
         if len(record.steps) >= self._request.steps:
             record.has_stopped = True
             record.write(self._request.folder)
-            time.sleep(_STOPPED_SECONDS)
+            for _ in range(_STOPPED_SECONDS):
+                if os.path.exists(f"/proc/{self._request.pid}"):
+                    time.sleep(1)
             os._exit(1)
 
 
 def _uncompiled(hook: Function) -> Function:
-    """A script may compile its optimizer. Dynamo is slow to import, so launchers go without it."""
+    """A script may compile its step. Dynamo is slow to import, so launchers go without it."""
     return lambda *args: torch.compiler.disable(hook)(*args)
+
+
+def _finite(norm: Any) -> list[float]:
+    """Leaves out the norm of a step that is skipped for an overflow."""
+    if norm is None:
+        return []
+    value = float(norm.to_local() if hasattr(norm, "to_local") else norm)
+    return [value] if math.isfinite(value) else []
 
 
 def _weights_of(optimizer: Optimizer) -> list[Tensor]:

@@ -60,6 +60,7 @@ class StepRecord:
 
     def __init__(self, on_end: weakref.WeakMethod[Callable[[], None]] | None = None) -> None:
         self.has_warned = False
+        self.has_split_training = False  # in any step
         self._batches = Batches()
         self._on_end = on_end  # weak, since the graph of a call refers to its record
         self._ranks = 1
@@ -221,6 +222,7 @@ class StepRecord:
         if self._has_ended or is_next_evaluation:
             self._begin()
         self._trains |= torch.is_grad_enabled()
+        self.has_split_training |= torch.is_grad_enabled()
         if call.graphs:  # the warning would advise what the script does already
             self._probes.discard(self._step)
         self._split[id(module)] += 1

@@ -35,6 +35,7 @@ def install() -> None:
     traced.is_enabled = can_capture and not private_names.COMPILE.missing
     if can_capture and compat.has_version("torch", "2.5"):  # the first with `flex_attention`
         _patches.graph_capture(dynamo.compilation_entry(before=_patch_dynamo))
+        _patches.graph_capture(dynamo.symbol_search(Sharded))  # `flex_attention` needs it earlier
     _patches.global_hook_warning(compat.has_global_hooks)
 
 
@@ -49,7 +50,6 @@ def prepare_call(has_tiles: bool) -> None:
 def _patch_dynamo() -> None:
     """Without the names for compiled layers, only the graph of `flex_attention` is taken."""
     _patches.graph_capture(dynamo.capture_methods(Sharded, not traced.is_enabled, _take))
-    _patches.graph_capture(dynamo.symbol_search(Sharded))
     if traced.is_enabled:
         _patches.graph_capture(dynamo_nodes.call_methods(_will_take, special_calls.kind_of))
         _patches.graph_capture(dynamo.checkpoint_entry(lambda: running.call is not None))
