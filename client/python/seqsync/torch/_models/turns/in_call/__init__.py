@@ -17,6 +17,7 @@ What a turn gets from its owner, and what it gives back:
     frozen.py           frozen weights that differ between the ranks
     own_device.py       values that name a rank's GPU
     threads.py          autocast and other `with` blocks, and the thread of the later turns
+    heap.py             on CPUs, frees what the heap of one of these threads keeps
     weight_access.py    notices writes to the weights, and uses of their gradients
     operands.py         notices whatever a turn has not got
     results.py          outputs and changes; `logits/` keeps the logits from being computed whole

@@ -28,7 +28,7 @@ from seqsync._patches import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._internals import compat
-from seqsync.torch._models.turns.in_call import holding, logits, threads
+from seqsync.torch._models.turns.in_call import heap, holding, logits, threads
 from seqsync.torch._models.turns.in_call.gradients import Between, EarlyGradients, Grads
 from seqsync.torch._models.turns.in_call.inner_outputs import InnerOutputs
 from seqsync.torch._models.turns.in_call.passes import ForwardResult, Passes
@@ -151,6 +151,7 @@ class CallInTurns:
         """Runs the next forward pass. A replay takes them backwards, to keep the first graph."""
         if self._due:
             self._on_worker(self._due[-1].drop_graph)
+            heap.trim(self._request.device)
         is_first = len(self._unstarted) == len(self._turns)
         turn = self._unstarted.pop(0 if self._is_relayed else -1)
         self._due.append(turn)
@@ -287,6 +288,7 @@ class CallInTurns:
         if turn.is_own:
             self._input_grads = input_grads
             self._own_streams = random_states
+        heap.trim(self._request.device)
         if self._unstarted and not self.model.has_repeated:
             self._repeat_once(turn)
 
@@ -294,6 +296,7 @@ class CallInTurns:
         """Only a repeat shows that a call changes state which reach.py has not found."""
         turn.forward(self._request.surroundings.run_unobserved)
         turn.drop_graph(runs_backward=True)
+        heap.trim(self._request.device)
 
     def _differentiate(self, grads: Grads, wish: Wish) -> Grads:
         """Returns gradients as the result of a further call, which may itself be differentiated."""

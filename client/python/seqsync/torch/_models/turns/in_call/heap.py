@@ -1,0 +1,34 @@
+"""Gives the freed activations of a turn on CPUs back to the system.
+
+Turns run on two threads, and glibc keeps a heap for each. One thread cannot reuse what is free in
+the heap of the other, so the process would stay as large as two turns together.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+from pathlib import Path
+
+import torch
+
+_GROWTH_BYTES = 128 << 20  # less is not worth the page faults of the next turn
+
+
+class _Heap:
+    def __init__(self) -> None:
+        self._trimmed_bytes = 0
+
+    def trim(self, device: torch.device) -> None:
+        """Call it when no turn has a graph."""
+        if device.type == "cpu" and _resident_bytes() > self._trimmed_bytes + _GROWTH_BYTES:
+            ctypes.CDLL(None).malloc_trim(0)
+            self._trimmed_bytes = _resident_bytes()
+
+
+def _resident_bytes() -> int:
+    _size, resident, *_ = Path("/proc/self/statm").read_text().split()
+    return int(resident) * mmap.PAGESIZE
+
+
+trim = _Heap().trim
