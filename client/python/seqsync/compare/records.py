@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 REQUEST_VARIABLE = "_SEQSYNC_COMPARE"  # seqsync.pth has this name too
+PROBE_MARK = "has-probe"  # a file, which says that some process of the run is being watched
 
 Projection = list[float]  # of many tensors; see probe/projection.py
 

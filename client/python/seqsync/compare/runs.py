@@ -20,6 +20,7 @@ from seqsync.compare import records
 from seqsync.compare.records import ProbeRequest, RankRecord
 
 _POLL_SECONDS = 0.2
+_NOTICE_SECONDS = 60  # between two lines of progress
 # Once a rank has stopped, another may still be in its step, save a checkpoint, or wait for it.
 _LATE_RANK_SECONDS = 300  # without a sign of life, if some rank lacks a part of the last step
 _WAITING_RANK_SECONDS = 5  # likewise, if none does
@@ -73,7 +74,7 @@ class Runner:
         kills_before = _kills_for_memory()
         others = _descendants()  # such as a shell's `tee`, which this process has inherited
         _adopt_orphans()
-        self.say(f"{name}: starting")
+        self.say(f"{name}: starting; its output goes to {log}")
         try:
             with log.open("wb") as output:
                 process = subprocess.Popen(
@@ -95,7 +96,7 @@ class Runner:
         return run
 
     def _follow(self, name: str, process: subprocess.Popen[bytes], folder: Path) -> Ending:
-        started = last_step = last_activity = time.monotonic()
+        started = last_step = last_notice = last_activity = time.monotonic()
         shown = 0
         activity: object = None
         while True:
@@ -105,6 +106,9 @@ class Runner:
             for number in range(shown + 1, _steps_of(ranks) + 1):
                 self.say(f"{name}: step {number} of {self.steps} after {now - started:.0f} s")
                 shown, last_step = number, now
+            if now > max(last_step, last_notice) + _NOTICE_SECONDS:
+                self.say(f"{name}: {_waiting_text(folder, shown)} after {now - started:.0f} s")
+                last_notice = now
             previous = activity
             activity = ranks, [_written_mebibytes(record.pid) for record in ranks.values()]
             if activity != previous:
@@ -132,6 +136,12 @@ class Runner:
         if not ended or len(ended) < ended[0].world_size:
             return False
         return len({record.steps[-1].updates for record in ended}) == 1
+
+
+def _waiting_text(folder: Path, steps: int) -> str:
+    if (folder / records.PROBE_MARK).exists():
+        return f"waiting for step {steps + 1}"
+    return "cannot see or limit its steps: no Python with seqsync has imported PyTorch"
 
 
 def _steps_of(ranks: dict[int, RankRecord]) -> int:

@@ -36,7 +36,8 @@ class _AfterTorch:
         return spec
 
 
-sys.meta_path.insert(0, _AfterTorch())
+# Other hooks on the import of PyTorch, such as that of seqsync-compare, come first and lead here.
+sys.meta_path.insert(sys.meta_path.index(importlib.machinery.PathFinder), _AfterTorch())
 
 # Python imports only the first module of this name.
 _others = [folder for folder in sys.path if Path(folder) != HERE]

@@ -11,6 +11,7 @@ imports `seqsync.torch`.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import random
@@ -37,8 +38,11 @@ def _seed() -> int:
 
 def _watch(seed: int, torch: ModuleType) -> None:
     from seqsync.compare.probe.recorder import StepRecorder
-    from seqsync.compare.records import ProbeRequest
+    from seqsync.compare.records import PROBE_MARK, ProbeRequest
 
     torch.default_generator.manual_seed(seed)
     torch.cuda.manual_seed_all(seed)  # which does not start CUDA
-    StepRecorder(ProbeRequest.of_this_process()).install()
+    request = ProbeRequest.of_this_process()
+    StepRecorder(request).install()
+    with contextlib.suppress(OSError):  # a process on another node lacks the folder
+        open(os.path.join(request.folder, PROBE_MARK), "w").close()
