@@ -96,7 +96,8 @@ def _announce(options: argparse.Namespace) -> None:
 def _run(runner: Runner, name: str, split: int | None) -> CommandRun:
     started = time.time()
     run = runner.run(name, split)
-    if written := files.written_since(runner.command, started):
+    changed = files.written_since(runner.command, started)
+    if written := [path for path in changed if not path.is_relative_to(runner.folder.resolve())]:
         _say(f"{name}: has written {files.listed(written)}; a later run may resume from that")
     if not run.is_complete:
         _say(f"{name}: {run.ending.value}")
