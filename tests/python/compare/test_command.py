@@ -61,7 +61,7 @@ def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place):
     assert "SAME: the split run has the plain run's weights in 3 steps" in output
     assert "split run: step 3 of 3" in output and "second plain run" not in output
     assert "1 0.001, 0.002 2 batches, same" in output
-    assert "Sequential: 6 of 6 batches were split, with 100% of their FLOPs" in output
+    assert "Sequential: 6 of 6 batches were split, with 100% of the FLOPs" in output
     assert "such as in the working folder and out" in output
     assert "plain run: has written out/step-1.txt, out/step-2.txt, out/step-3.txt" in output
     assert len(list(place.folder.glob("out/*"))) == 4

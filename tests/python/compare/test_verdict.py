@@ -115,6 +115,11 @@ def test_bfloat16_may_round_more_but_not_hide_a_scale():
     assert judge(plain, run(times(1.4, "change"))).kind is DIFFERENT
 
 
+def test_the_table_shows_a_scale_that_clipping_hides():
+    runs = [run(), run(times(2, "norms"))]
+    assert "0.0e+00, before clipping 1.0e+00" in report.text(judge(*runs), runs)
+
+
 def test_float16_may_skip_other_steps():
     split = run(in_steps("batches", lambda x: x + 1))
     assert judge(run(), split).kind is DIFFERENT

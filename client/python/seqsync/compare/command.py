@@ -98,7 +98,7 @@ def _run(runner: Runner, name: str, split: int | None) -> CommandRun:
     run = runner.run(name, split)
     changed = files.written_since(runner.command, started)
     if written := [path for path in changed if not path.is_relative_to(runner.folder.resolve())]:
-        _say(f"{name}: has written {files.listed(written)}; a later run may resume from that")
+        _say(f"{name}: has written {files.listed(written)}, and perhaps files in other folders")
     if not run.is_complete:
         _say(f"{name}: {run.ending.value}")
     if run.ending in (Ending.FAILED, Ending.TIMED_OUT):

@@ -14,17 +14,19 @@ from seqsync.compare import measures
 from seqsync.compare.measures import StepOfRun, difference
 from seqsync.compare.records import SplitModel
 from seqsync.compare.runs import CommandRun
-from seqsync.compare.verdict import RunVerdict, rates_text
+from seqsync.compare.verdict import ROUNDING, RunVerdict, rates_text
 
 _WIDTH = 100
 _WARNINGS_MAX = 3
+_NOTABLE_RATIO = 0.9  # of the peaks
 
 
 def text(verdict: RunVerdict, runs: Sequence[CommandRun]) -> str:
     """`runs` has the plain run, and then any split run and second plain run."""
     parts = []
     if len(runs) > 1:
-        parts = [_step_table(runs), _cost_table(*runs[:2]), list(_split_lines(runs[1]))]
+        notes = [*_split_lines(runs[1]), *_memory_lines(*runs[:2])]
+        parts = [_step_table(runs), _cost_table(*runs[:2]), notes]
     parts.append(textwrap.wrap(f"{verdict.kind.name}: {verdict.reason}.", _WIDTH))
     return "\n\n".join("\n".join(lines) for lines in parts if lines)
 
@@ -43,6 +45,8 @@ def _step_table(runs: Sequence[CommandRun]) -> list[str]:
             rates += f" (split: {rates_text(b)})"
         gradient = f"{difference(a.gradient, b.gradient):.1e}"
         change = f"{difference(a.change, b.change):.1e}"
+        if _is_hidden_by_clipping(a, b):
+            gradient += f", before clipping {difference(a.norms, b.norms):.1e}"
         if second and index < len(second[0]):
             again = second[0][index]
             gradient += f" (plain: {difference(a.gradient, again.gradient):.1e})"
@@ -51,6 +55,13 @@ def _step_table(runs: Sequence[CommandRun]) -> list[str]:
             change = "no change"
         rows.append([str(index + 1), rates, _samples_text(a, b), gradient, change])
     return _aligned(rows) if len(rows) > 1 else []
+
+
+def _is_hidden_by_clipping(plain: StepOfRun, split: StepOfRun) -> bool:
+    if len(plain.norms) != len(split.norms):
+        return False
+    least = max(ROUNDING["float32"], 2 * difference(plain.gradient, split.gradient))
+    return difference(plain.norms, split.norms) > least
 
 
 def _samples_text(plain: StepOfRun, split: StepOfRun) -> str:
@@ -72,7 +83,7 @@ def _cost_table(plain: CommandRun, split: CommandRun) -> list[str]:
         [
             ["", "plain", "split", "ratio"],
             [
-                f"peak {'GPU' if has_gpu else 'host'} memory of the fullest rank",
+                f"peak {'GPU' if has_gpu else 'CPU'} memory of the fullest rank",
                 *("-" if x is None else size_text(x) for x in peaks),
                 _ratio_text(*peaks),
             ],
@@ -101,13 +112,26 @@ def _split_lines(split: CommandRun) -> Iterator[str]:
         batches = model.split_batches + model.whole_batches
         line = f"{model.name}: {model.split_batches} of {batches} batches were split"
         if model.split_batches:
-            line += f", with {model.flops_share:.0%} of their FLOPs"
+            line += f", with {model.flops_share:.0%} of the FLOPs"
+        if model.split_batches and model.activation_share is not None:
+            line += f"; a rank keeps {model.activation_share:.0%} of the activations"
         yield line
         for operator, source, count in model.gathers:
             yield f"  gathered {size_text(count)} for {operator} at {os.path.basename(source)}"
     warnings = dict.fromkeys(re.findall(r"SeqsyncWarning: (.*)", split.output))
     for warning in list(warnings)[:_WARNINGS_MAX]:
         yield from textwrap.wrap(f"warning: {warning}", _WIDTH, subsequent_indent="  ")
+
+
+def _memory_lines(plain: CommandRun, split: CommandRun) -> list[str]:
+    before, after = measures.peak_bytes(plain), measures.peak_bytes(split)
+    if not before or not after or after < _NOTABLE_RATIO * before:
+        return []
+    text = (
+        "The split has saved little memory. Only activations shrink, and seqsync has buffers of "
+        "its own, so try longer samples."
+    )
+    return textwrap.wrap(text, _WIDTH)
 
 
 def as_json(verdict: RunVerdict, runs: Sequence[CommandRun], split: int) -> dict[str, Any]:
