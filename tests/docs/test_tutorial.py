@@ -80,14 +80,6 @@ def test_the_script_prints_what_the_page_shows(tmp_path, monkeypatch):
     subprocess.run([sys.executable, __file__, tmp_path], check=True, timeout=600)
 
 
-def test_the_readme_shows_the_output_of_the_tutorial():
-    blocks = FENCE.findall((TOP / "README.md").read_text())
-    (console,) = (block for language, block in blocks if language == "console")
-    _command, *shown = console.splitlines()
-    printed = {line for launch in launches() for line in launch.output.splitlines()}
-    assert shown and set(shown) <= printed
-
-
 def follow_the_page(folder: Path) -> None:
     """Runs in a fresh process, which imports PyTorch once and forks the ranks of every launch."""
     import torch

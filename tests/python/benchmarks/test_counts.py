@@ -26,8 +26,20 @@ def test_waits_of_the_dry_run(gpus, name):
     assert_no_regression(report.run(name, *report.JOBS[name], run_job))
 
 
-@pytest.mark.parametrize("model", ["llama"])
-@pytest.mark.parametrize("part", ["swapping_rows"])
+def listed(function, *arguments):
+    return list(function(*arguments))
+
+
+@pytest.mark.parametrize("batches", ["packs", "padded batches", "one sequence"])
+def test_reserved_memory_with_changing_batches(gpus, batches):
+    from changing_batches import SETTINGS, memory_rows
+
+    assert_no_regression(gpus(listed, memory_rows, batches, workers=2, env=SETTINGS)[0])
+
+
+@pytest.mark.parametrize(
+    "part, model", [("swapping_rows", "llama"), ("peak_rows", "llama"), ("peak_rows", "wan")]
+)
 def test_memory_of_layers(gpus, monkeypatch, part, model):
     from lean_layers import memory
     from lean_layers.models import MODELS
