@@ -491,7 +491,9 @@ def training_events(
     """
     torch = sys.modules["torch"]
     torch.autograd.backward = _around(torch.autograd.backward, backward)
-    framework_methods(torch.utils.data.dataloader._BaseDataLoaderIter, {"__next__": next_batch})
+    # Without this class, no samples are seen, as for a script that has no DataLoader.
+    if iterator := getattr(torch.utils.data.dataloader, "_BaseDataLoaderIter", None):
+        framework_methods(iterator, {"__next__": next_batch})
     framework_methods(torch.autocast, {"__enter__": enter_autocast})
     for name in "clip_grad_norm_", "get_total_norm":  # the second since PyTorch 2.6
         if original := getattr(torch.nn.utils, name, None):

@@ -361,4 +361,5 @@ MATCHED = {
     "torch.nn.parallel.distributed": """
         _DDPSink _ddp_params_and_buffers_to_ignore _delay_all_reduce_params _use_python_reducer""",
     "torch.utils.checkpoint": "recompute_fn",
+    "torch.utils.data.dataloader": "_BaseDataLoaderIter",
 }

@@ -1,5 +1,7 @@
 """Lets other ranks compute the call of one rank, its owner. Turns and "separate" both use it.
 
+The modules:
+
     packing.py     takes the tensors out of any value, and sends the value
     objects.py     finds the objects whose attributes are the state of a model
     values.py      says which of those attributes can be sent
