@@ -322,7 +322,7 @@ def test_groups_with_unused_parameters_keep_one_order(gpus, tmp_path, case):
 
 
 def without_safeguard(case, safeguard, result, folder):
-    with mock.patch(f"seqsync.torch._core.{safeguard}", return_value=result):
+    with mock.patch(f"seqsync.torch._core.averaging.{safeguard}", return_value=result):
         with_small_buckets(case, folder)
 
 
