@@ -63,6 +63,8 @@ def in_checkpoint(x):
 def frames_of_failure(model):
     with pytest.raises(RuntimeError) as caught:
         model(batch())
+    if isinstance(caught.value, seqsync.Error):
+        raise caught.value
     frames = traceback.extract_tb(caught.tb)
     if cause := caught.value.__cause__:
         frames += traceback.extract_tb(cause.__traceback__)
@@ -71,9 +73,19 @@ def frames_of_failure(model):
 
 def added_frames(action):
     expected = frames_of_failure(nested(action))
-    actual = frames_of_failure(seqsync.torch.parallelize(nested(action)))
+    try:
+        actual = frames_of_failure(seqsync.torch.parallelize(nested(action)))
+    except seqsync.Error as error:
+        # The other rank may end the job while this one is still in the last collective.
+        assert f"rank {1 - seqsync.torch.rank()}: RuntimeError" in str(error)
+        return None
     assert in_this_file(actual) == in_this_file(expected)
     return len(actual) - len(expected)
+
+
+def added_on_ranks(ranks, action, **options):
+    """Has the count of each rank that raised the model's exception. At least one did."""
+    return [count for count in ranks(added_frames, action, **options) if count is not None]
 
 
 def in_this_file(frames):
@@ -86,7 +98,7 @@ def in_this_file(frames):
 def test_few_frames_are_added(ranks, action):
     # The outermost frame of seqsync, its wrapper, and the frame that runs the failing operator.
     # Under a hook, PyTorch itself takes one more frame to call each of the three blocks.
-    assert max(ranks(added_frames, action)) <= 3 + 3
+    assert max(added_on_ranks(ranks, action)) <= 3 + 3
 
 
 def frames_after_the_call():
@@ -103,7 +115,7 @@ def test_an_error_in_the_scripts_own_loss_has_few_frames_too(ranks):
 
 
 def test_a_variable_keeps_all_frames(ranks):
-    assert min(ranks(added_frames, wrong_shape, env={"SEQSYNC_TRACEBACK": "1"})) > 20
+    assert min(added_on_ranks(ranks, wrong_shape, env={"SEQSYNC_TRACEBACK": "1"})) > 20
 
 
 def frees_frames():
