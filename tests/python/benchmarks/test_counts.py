@@ -1,12 +1,15 @@
 """The benchmarks' rows that are counts have not regressed. tests/bench/README.md lists them.
 
-The tests import the benchmarks late, since those need a newer PyTorch than the oldest supported.
+The tests import the benchmarks late, since those need other libraries or a newer PyTorch.
 """
 
 import argparse
+import contextlib
 import functools
+import importlib
 
 import pytest
+from _sharded.kernels.libraries import Libraries
 from result_rows import print_rows, regressions
 
 pytestmark = [pytest.mark.thorough, pytest.mark.slow]
@@ -18,7 +21,18 @@ def assert_no_regression(rows):
     assert regressions(judged) == []
 
 
-@pytest.mark.parametrize("name", ["padded"])
+def rows_of_all_cases(benchmark):
+    module = importlib.import_module(benchmark)
+    return [row for name in module.CASES for row in module.rows_of(name)]
+
+
+@pytest.mark.parametrize("benchmark", ["kernel_counts", "low_precision"])
+def test_kernels(benchmark):
+    with contextlib.closing(Libraries()) as process:
+        assert_no_regression(process.call(rows_of_all_cases, benchmark))
+
+
+@pytest.mark.parametrize("name", ["padded", "hunyuan"])
 def test_waits_of_the_dry_run(gpus, name):
     from dry_run import ranks, report
 
@@ -37,9 +51,14 @@ def test_reserved_memory_with_changing_batches(gpus, batches):
     assert_no_regression(gpus(listed, memory_rows, batches, workers=2, env=SETTINGS)[0])
 
 
-@pytest.mark.parametrize(
-    "part, model", [("swapping_rows", "llama"), ("peak_rows", "llama"), ("peak_rows", "wan")]
-)
+def test_plans_for_changing_batches(gpus):
+    from changing_batches import SETTINGS, plan_rows
+
+    assert_no_regression(gpus(listed, plan_rows, workers=2, env=SETTINGS)[0])
+
+
+@pytest.mark.parametrize("model", ["llama", "wan"])
+@pytest.mark.parametrize("part", ["peak_rows", "offloading_rows", "swapping_rows"])
 def test_memory_of_layers(gpus, monkeypatch, part, model):
     from lean_layers import memory
     from lean_layers.models import MODELS
