@@ -1,6 +1,7 @@
 """The traceback of an exception in a model has the frames of one process, and few others."""
 
 import gc
+import multiprocessing
 import traceback
 import weakref
 
@@ -10,6 +11,9 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import seqsync.torch
+
+# A rank that fails first ends the job. The other would get that error if it were in a collective.
+BOTH_RANKS = multiprocessing.get_context("fork").Barrier(2, timeout=120)
 
 
 class Block(nn.Module):
@@ -31,11 +35,13 @@ def batch():
 
 
 def wrong_shape(x):
+    BOTH_RANKS.wait()
     return x @ torch.ones(5, 3)
 
 
 @torch.compiler.disable
 def raises(x):
+    BOTH_RANKS.wait()
     raise RuntimeError("from the model")
 
 
@@ -63,8 +69,6 @@ def in_checkpoint(x):
 def frames_of_failure(model):
     with pytest.raises(RuntimeError) as caught:
         model(batch())
-    if isinstance(caught.value, seqsync.Error):
-        raise caught.value
     frames = traceback.extract_tb(caught.tb)
     if cause := caught.value.__cause__:
         frames += traceback.extract_tb(cause.__traceback__)
@@ -73,19 +77,9 @@ def frames_of_failure(model):
 
 def added_frames(action):
     expected = frames_of_failure(nested(action))
-    try:
-        actual = frames_of_failure(seqsync.torch.parallelize(nested(action)))
-    except seqsync.Error as error:
-        # The other rank may end the job while this one is still in the last collective.
-        assert f"rank {1 - seqsync.torch.rank()}: RuntimeError" in str(error)
-        return None
+    actual = frames_of_failure(seqsync.torch.parallelize(nested(action)))
     assert in_this_file(actual) == in_this_file(expected)
     return len(actual) - len(expected)
-
-
-def added_on_ranks(ranks, action, **options):
-    """Has the count of each rank that raised the model's exception. At least one did."""
-    return [count for count in ranks(added_frames, action, **options) if count is not None]
 
 
 def in_this_file(frames):
@@ -98,7 +92,7 @@ def in_this_file(frames):
 def test_few_frames_are_added(ranks, action):
     # The outermost frame of seqsync, its wrapper, and the frame that runs the failing operator.
     # Under a hook, PyTorch itself takes one more frame to call each of the three blocks.
-    assert max(added_on_ranks(ranks, action)) <= 3 + 3
+    assert max(ranks(added_frames, action)) <= 3 + 3
 
 
 def frames_after_the_call():
@@ -115,7 +109,7 @@ def test_an_error_in_the_scripts_own_loss_has_few_frames_too(ranks):
 
 
 def test_a_variable_keeps_all_frames(ranks):
-    assert min(added_on_ranks(ranks, wrong_shape, env={"SEQSYNC_TRACEBACK": "1"})) > 20
+    assert min(ranks(added_frames, wrong_shape, env={"SEQSYNC_TRACEBACK": "1"})) > 20
 
 
 def frees_frames():
