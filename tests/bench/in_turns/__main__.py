@@ -65,19 +65,19 @@ def times(rounds, *arguments):
 
 def mixed(rounds):
     ratios = times(rounds, "--steps", 18)
-    target = Target(0.7, reached=0.83, spread=0.12)
+    target = Target(0.7, reached=0.83, spread=0.07)
     yield row("time on 2 ranks, images and clips", ratios, "ratio", target)
 
 
 def equal(rounds):
     ratios = times(rounds, "--steps", 6, "--frames", 13)
-    target = Target(1.11, reached=1.22, spread=0.25)
+    target = Target(1.11, reached=1.219, spread=0.01)
     yield row("time on 2 ranks, equal clips", ratios, "ratio", target)
 
 
 def short(rounds):
     ratios = times(rounds, "--steps", 32, "--first-frames", 13, "--frames", 4)
-    target = Target(1.03, reached=1.08, spread=0.19)
+    target = Target(1.03, reached=1.08, spread=0.06)
     yield row("time on 2 ranks, short clips after a long one", ratios, "ratio", target)
 
 

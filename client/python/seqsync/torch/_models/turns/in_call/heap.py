@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 
-# After a trim, the next turn faults its pages in again, which takes a narrow model 8 % longer.
+# A trim costs the next turn a page fault for each page, so smaller gains are not worth one.
 _GROWTH_BYTES = 1 << 30
 
 
