@@ -37,8 +37,8 @@ IMPORTS = {
     "torch._models.model_state": "torch._core torch._transport.group torch._transport.parts",
     "torch._models.parallelize": "integrations.accelerate integrations.trainer torch._plan "
     "torch._core",
-    "torch._models.turns.in_call": "torch._core torch._sharded torch._transport.group "
-    "torch._transport.memory torch._transport.parts",
+    "torch._split": "torch._core torch._sharded torch._transport.group "
+    "torch._transport.memory torch._transport.parts torch._models",
     "torch._models": "torch._internals.dynamo torch._plan torch._core torch._sharded "
     "torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
@@ -53,14 +53,14 @@ FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.
 FOREIGN = {
-    "torch._models.turns.in_call.short.limits": "_attn_implementation",
+    "torch._split.short.limits": "_attn_implementation",
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
     "_BaseDataLoaderIter _global_forward_pre_hooks _join_config _post_forward "
     "_engine_run_backward _has_any_global_hook _gradient_checkpointing_func",
     "torch._models.adapter": "_cp_plan",
     "torch._models.compiled_layers": "_z3_leaf",
     "torch._models.wrap": "_gradient_checkpointing_func",
-    "torch._models.turns.in_call": "_getframe _replace _running_engine_backward",
+    "torch._split": "_getframe _replace _running_engine_backward",
     "torch._models.turns.collectives": "_getframe",
     "torch._models.frameworks": "_is_accelerate_prepared",
     "integrations.collectives": "_getframe",
@@ -153,7 +153,7 @@ def import_faults(module, tree):
         elif name != target and within(module, "integrations"):
             allowed = ["errors", "_option_variables", "_packages", "_patches", "integrations"]
             if within(module, "integrations.turns"):  # it tells the turns what a framework does
-                allowed += ["torch._models.turns", "torch._core.streams"]
+                allowed += ["torch._split", "torch._core.streams"]
             if not (target == "torch" or within(target, *allowed)):
                 yield f"imports {name}, which is not public"
         elif name != target and within(target, "torch") and not within(target, EVERYWHERE[0]):

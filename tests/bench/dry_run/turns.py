@@ -20,8 +20,8 @@ from dry_run import host, models, operations, ranks
 from dry_run.figures import Figures
 from dry_run.ranks import Job, Run
 from seqsync.torch._models.cost import AssumedTransformer
-from seqsync.torch._models.turns.in_call import operands
-from seqsync.torch._models.turns.in_call.short import planner
+from seqsync.torch._split.short import planner
+from seqsync.torch._split.turns import operands
 
 K = 1024
 GROUP = 8

@@ -1,4 +1,4 @@
-"""The loops of turns/in_call with NCCL, CUDA's streams and its allocator, and what they keep."""
+"""The loops of _split with NCCL, CUDA's streams and its allocator, and what they keep."""
 
 import gc
 import os
@@ -7,9 +7,9 @@ import mock_gpu
 import pytest
 import torch
 import torch.distributed as dist
+from _split import loops, short, states, test_drawn
+from _split.support import Job, compare, error
 from torch import nn
-from turns.in_call import loops, short, states, test_drawn
-from turns.in_call.support import Job, compare, error
 from turns.support import flat_state, set_variable
 from versions import needs
 

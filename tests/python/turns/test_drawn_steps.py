@@ -12,12 +12,12 @@ import pytest
 import torch
 import torch.distributed as dist
 import transformers
+from _split.short import threshold
+from _split.support import WIDTH, Net, compare, error
+from _split.test_drawn import THRESHOLDS, draw_length, seeds_from
 from torch import nn
 from torch.utils.data import DataLoader
 
-from turns.in_call.short import threshold
-from turns.in_call.support import WIDTH, Net, compare, error
-from turns.in_call.test_drawn import THRESHOLDS, draw_length, seeds_from
 from turns.support import launch as launch
 
 pytestmark = pytest.mark.slow

@@ -27,7 +27,7 @@ CONTEXT_DEFAULTS: dict[str, Any] = {
 # Commit a3e76d3 reads these from `Elastic.state_dict()`.
 RETIRED_ELASTIC_KEYS = {"needs_check": False}
 
-# For each module of commit a3e76d3, where the names that a pickle can have are today.
+# For each module of a release that has moved, where the names that a pickle can have are today.
 _MOVED = {
     "_context": {"Context": "_core.context.Context"},
     "_mask": {"Mask": "_plan.mask.Mask"},
@@ -38,6 +38,12 @@ _MOVED = {
         "NoCache": "_models.transformers.family.NoCache",
         "_alibi_forward": "_models.transformers.alibi.forward",
     },
+    "_models.turns.in_call.entry": {
+        name: f"_split.calls.entry.{name}"
+        for name in ("enter_call", "enter_forward", "enter_generate", "enter_ddp")
+    },
+    "_models.turns.in_call.results": {"_UnaskedCache": "_split.outputs.results._UnaskedCache"},
+    "_models.turns.in_call": {},
 }
 
 # The methods with which an adapter of commit a3e76d3 has wrapped a model and its modules.

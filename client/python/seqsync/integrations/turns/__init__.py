@@ -2,7 +2,7 @@
 
 `_startup.py` installs these patches when the libraries are imported. Until a model is wrapped, they
 import nothing of `seqsync.torch`, since launchers and data workers load them too. They hand each
-model to the folder of the same name, `seqsync/torch/_models/turns`, which runs the turns.
+model to `seqsync/torch/_split`, which runs the turns.
 
     session.py       the variable, and what this process has made of it
     wrappers.py      finds the models of a script, whose turns run inside their calls

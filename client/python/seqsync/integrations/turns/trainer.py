@@ -21,7 +21,8 @@ from seqsync.integrations import trl, versions, wrap_method
 from seqsync.integrations.generation import Predictions, wrapping_generate
 from seqsync.integrations.turns import late_metrics
 from seqsync.integrations.turns.session import SplitRun
-from seqsync.torch._models.turns.in_call import entry, logits, watching
+from seqsync.torch._split.calls import entry, watching
+from seqsync.torch._split.outputs import logits
 
 Method = Callable[..., Any]
 

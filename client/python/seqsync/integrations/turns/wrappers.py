@@ -51,7 +51,7 @@ class Wrappers:
     def _watch(self, model: object, optimizer: object = None) -> None:
         nn = sys.modules["torch.nn"]
         if isinstance(model, nn.Module) and self._is_wanted():
-            from seqsync.torch._models.turns.in_call import watching
+            from seqsync.torch._split.calls import watching
 
             watching.watch(model, self._session, optimizer)
 
@@ -70,7 +70,7 @@ class Wrappers:
     ) -> None:
         original(state, modules, *args, **kwargs)
         if self._is_wanted():
-            from seqsync.torch._models.turns.in_call import watching
+            from seqsync.torch._split.calls import watching
 
             for module in modules if isinstance(modules, tuple) else [modules]:
                 watching.watch_sharded(module, self._session)
@@ -106,7 +106,7 @@ class Wrappers:
     def lightning_log(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """A module may log inside the `forward` that its `training_step` calls."""
         versions.check(original.__module__.partition(".")[0])
-        holding = sys.modules.get("seqsync.torch._models.turns.in_call.holding")
+        holding = sys.modules.get("seqsync.torch._split.turns.holding")
         if not (holding and holding.rules_out_turns("self.log()", "must run once for each batch")):
             original(*args, **kwargs)
 

@@ -2,7 +2,7 @@
 
     x = x * SETTINGS["strength"] + self.table[:length]    # a number, and a plain tensor
 
-Each rank takes these from its own process. `_models/turns/in_call/operands.py` compares the
+Each rank takes these from its own process. `_split/turns/operands.py` compares the
 ranks' logs. A sharded operand needs no entry, since it follows from earlier ones.
 """
 

@@ -5,5 +5,7 @@ The modules:
     packing.py     takes the tensors out of any value, and sends the value
     objects.py     finds the objects whose attributes are the state of a model
     values.py      says which of those attributes can be sent
+    contents.py    reads and rewrites what one mutable object holds
+    own_device.py  translates values that name a rank's GPU
     own_logits.py  lets the owner compute its logits alone
 """

@@ -8,7 +8,8 @@ another, each split over the group, and accumulate the gradients:
 
 Each of these is a *turn*, and the rank that has loaded the batch is its *owner*.
 
-    in_call/        the turns of SEQSYNC_SPLIT, which run inside a model's call
+SEQSYNC_SPLIT, in `seqsync/torch/_split`, shares these files:
+
     adapter.py      splits a model's calls inside a turn, and leaves them alone outside
     wrappers.py     knows DDP and DeepSpeed, and has them accumulate until the last turn
     collectives.py  notices the script's collectives

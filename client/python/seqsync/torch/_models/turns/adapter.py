@@ -25,8 +25,8 @@ from seqsync.torch._models.hooks import count_hooks
 from seqsync.torch._models.memory_options import MemoryOptions
 from seqsync.torch._models.module_tree import has_stack
 from seqsync.torch._models.report import Report
+from seqsync.torch._models.sending import own_device
 from seqsync.torch._models.turns import wrappers
-from seqsync.torch._models.turns.in_call import own_device
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._transport.group import Group

@@ -1,0 +1,191 @@
+"""Starts the backward pass of a turn, and keeps its gradients until the script expects them.
+
+A turn leaves each rank with a gradient whose mean over the group is the owner's. The turns must add
+up to the mean of the owners' gradients, so each is divided by the size of the group.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import Node
+
+from seqsync import _patches
+from seqsync.torch._internals import compat
+from seqsync.torch._split.state.weight_access import GradientUse
+
+Grads = Sequence[Tensor | None]
+
+
+class _Handle(torch.autograd.Function):
+    """Stands for a tensor without its memory. Its gradient is whatever `given` has by then."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, given: list[Tensor]) -> Tensor:
+        ctx.given = given
+        return x.new_zeros((), dtype=torch.float32)
+
+    @staticmethod
+    def backward(ctx: Any, *_: Tensor) -> tuple[Tensor, None]:
+        return ctx.given.pop(), None
+
+
+class Outputs:
+    """The ends of a graph. It keeps their shapes, but not their values."""
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._given: list[list[Tensor]] = [[] for _ in tensors]
+        self._zeros = [x.new_zeros(()).expand(x.shape) for x in map(Tensor.detach, tensors)]
+        # Autograd orders nodes by a counter of their thread. These are made on that of the forward
+        # pass, so all ranks make their collectives in one order.
+        pairs = zip(tensors, self._given, strict=True)
+        self.handles: list[Tensor] = [compat.raw_apply(_Handle)(*pair) for pair in pairs]
+
+    def zero(self, position: int) -> Tensor:
+        return self._zeros[position].contiguous()
+
+    def zeros(self) -> list[Tensor]:
+        return list(map(self.zero, range(len(self._zeros))))
+
+    def loss(self, grads: Grads) -> Tensor:
+        """Returns a scalar from which the outputs get `grads`, however a framework scales it."""
+        used = []
+        for handle, given, grad in zip(self.handles, self._given, grads, strict=True):
+            if grad is not None:
+                given.append(grad)
+                used.append(handle)
+        return torch.stack([x.to(used[0].device) for x in used]).sum()
+
+
+def nodes_of(roots: Iterable[Any]) -> set[Node]:
+    """Returns all nodes that a backward pass from these tensors or gradient edges may run."""
+    return nodes_from(_node(x) for x in roots if not isinstance(x, Tensor) or x.requires_grad)
+
+
+def nodes_from(first: Iterable[Node | None]) -> set[Node]:
+    found = set()
+    pending = list(first)
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in found:
+            found.add(node)
+            pending += [earlier for earlier, _ in node.next_functions]
+    return found
+
+
+def _node(x: Any) -> Any:
+    if not isinstance(x, Tensor):
+        return x.node
+    with torch.enable_grad():  # without which PyTorch 2.4 finds no node
+        return x.grad_fn or torch.autograd.graph.get_gradient_edge(x).node
+
+
+def leaves_of(nodes: Iterable[Any]) -> dict[Node, Tensor]:
+    """Returns those of `nodes` that accumulate a gradient, each with its tensor."""
+    return {node: node.variable for node in nodes if type(node).__name__ == "AccumulateGrad"}
+
+
+@contextlib.contextmanager
+def at_leaves(change: Callable[[Tensor, Tensor], Tensor | None]) -> Iterator[None]:
+    """Has each leaf accumulate `change(leaf, grad)`, in the backward pass that the block runs.
+
+    It comes after the script's hooks, and after a backward method that clips or adds a gradient.
+    Both therefore see the values of the plain run.
+    """
+    hooked: set[Node] = set()
+    hooks = contextlib.ExitStack()
+
+    def add_hook(node: Node, leaf: Tensor) -> None:
+        def hook(grads: tuple[Tensor | None]) -> tuple[Tensor | None]:
+            return (None if grads[0] is None else change(leaf, grads[0]),)
+
+        hooked.add(node)
+        hooks.enter_context(node.register_prehook(hook))
+
+    def run(original: Callable[..., object], roots: Any, *args: Any, **kwargs: Any) -> object:
+        is_inner = compat.in_backward()  # a reentrant checkpoint's, whose inputs are leaves too
+        for node, leaf in leaves_of(nodes_of(roots)).items():
+            if node not in hooked and (not is_inner or isinstance(leaf, nn.Parameter)):
+                add_hook(node, leaf)
+        return original(roots, *args, **kwargs)
+
+    with hooks, _patches.autograd_engine(run):
+        yield
+
+
+class Between(enum.IntEnum):
+    """What a script does with `.grad` between a call and `backward()`."""
+
+    NOTHING = 0
+    CLEARS = 1
+    CHANGES = 2  # or reads
+
+
+class EarlyGradients:
+    """Protects the gradients of the turns that a rank has served inside its call.
+
+        loss = model(batch)     # computes the gradients of the earlier turns
+        optimizer.zero_grad()   # must not clear those
+        loss.backward()
+
+    The owner of the first turn has served none, and tells the others what its script has done. If
+    that clears, they do so in advance, and hide the new gradients until `backward()`. So no rank
+    holds two sets.
+    """
+
+    def __init__(self, find_weights: Callable[[], list[Tensor]]) -> None:
+        self._find_weights = find_weights  # a turn may show further ones
+        self._weights: list[Tensor] = []
+        self.expected: Between | None = None  # known once this rank serves a turn early
+        self._has_cleared_some = False
+        self._hidden: list[tuple[Tensor, Tensor]] = []
+        self._stamps: list[tuple[int, int]] = []
+        self._use: GradientUse | None = None
+
+    def before_early_turn(self, between: Between) -> None:
+        if self.expected is None:
+            self.expected = between
+            for p in self._find_weights() if between is Between.CLEARS else ():
+                self._has_cleared_some |= p.grad is not None
+                p.grad = None
+
+    def before_return(self) -> None:
+        self._weights = self._find_weights()
+        if self.expected is Between.CLEARS:
+            self._hidden = [(p, p.grad) for p in self._weights if p.grad is not None]
+            for p, _ in self._hidden:
+                p.grad = None
+        self._stamps = stamps_of(self._weights)
+        self._use = GradientUse(self._weights)
+
+    def before_backward(self) -> Between:
+        """Hands the hidden gradients over, and returns what the script has done."""
+        use, self._use = self._use, None
+        if not (use and use.line) and stamps_of(self._weights) == self._stamps:
+            between = Between.NOTHING
+        elif all(p.grad is None for p in self._weights):
+            between = Between.CLEARS
+        else:
+            between = Between.CHANGES
+        while self._hidden:
+            p, grad = self._hidden.pop()
+            p.grad = grad if p.grad is None else p.grad.add_(grad)
+        return between
+
+    def has_lost_some(self, between: Between) -> bool:
+        """Returns whether the script has not treated its gradients as the first owner's has."""
+        if self.expected is Between.CLEARS:
+            return self._has_cleared_some and between is Between.NOTHING
+        had_some = any(identity for identity, _ in self._stamps)
+        return self.expected is Between.NOTHING and had_some and between is not Between.NOTHING
+
+
+def stamps_of(weights: Iterable[Tensor]) -> list[tuple[int, int]]:
+    """Returns numbers that change with the gradient of each weight."""
+    grads = (p.grad for p in weights)
+    return [(0, 0) if x is None else (id(x), compat.write_count(x)) for x in grads]

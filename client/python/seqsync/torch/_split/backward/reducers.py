@@ -1,0 +1,309 @@
+"""Has DDP, FSDP2 and ZeRO average the gradients of all turns, as they would those of one call.
+
+DDP           accumulates, and averages during the last backward pass
+FSDP2         reduces in each pass, since it would otherwise keep whole gradients
+DeepSpeed     gets each pass through `engine.backward`, as a step of its accumulation
+ColossalAI    gets each pass through its optimizer, which reduces it
+"""
+
+from __future__ import annotations
+
+import contextlib
+import operator
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import Node
+from torch.distributed.algorithms.join import Join
+
+from seqsync import _patches
+from seqsync._patches import patched
+from seqsync.errors import UnsupportedError
+from seqsync.torch._internals import compat
+from seqsync.torch._models.turns import wrappers
+from seqsync.torch._split.backward.gradients import Outputs, leaves_of, nodes_of, stamps_of
+from seqsync.torch._split.turns import holding
+
+
+class Reducer:
+    """For a model without a wrapper, whose gradients FSDP2 or the script averages."""
+
+    communicates = False  # in every backward pass, between all ranks
+    must_be_called = False  # a call that goes around the wrapper is not a usual training call
+    is_due = False  # a call outside `no_sync` has not been averaged yet
+    is_averaging = False
+    has_joined_ranks = False  # under DDP's `Join`, some have run out of batches
+
+    def why_unknown(self) -> str | None:
+        """Returns the reason if the wrapper has an option with which turns were never tried."""
+        return None
+
+    def check_ranks(self, world_size: int) -> None:
+        """Raises unless the wrapper averages over all ranks."""
+
+    def before_return(self) -> None:
+        """Ends a call in turns."""
+
+    def begin(self, outside: dict[Node, Tensor]) -> None:
+        """Precedes the script's backward pass, which also reaches these weights of the model."""
+
+    def will_average(self) -> bool:
+        """Returns whether the wrapper averages the gradients in the next backward pass."""
+        return False
+
+    def can_end_in(self, loss: Tensor) -> bool:
+        """Returns whether the last turn may average, if all ranks of the group say so."""
+        return True
+
+    def backward(self, loss: Tensor, is_last: bool) -> None:
+        """Runs the backward pass of a turn. `is_last` says that the script's runs no other."""
+        loss.backward()
+
+    def end(self) -> None:
+        """Follows the script's backward pass, if an average was due."""
+
+    def scale(self) -> float:
+        """Returns the factor that the wrapper would apply to the gradients of the outputs."""
+        return 1
+
+
+class DdpReducer(Reducer):
+    """DDP's own reducer is armed by a forward pass, and would average the first turn alone."""
+
+    must_be_called = True
+
+    def __init__(self, ddp: Any) -> None:
+        self._ddp = weakref.ref(ddp)
+        self.may_overlap = True  # the average and the last turn; if not, it follows the pass
+        self._is_arming = False
+        self._stamps: list[tuple[int, int]] = []
+
+    def why_unknown(self) -> str | None:
+        option = compat.experimental_option_of_ddp(self._ddp())
+        return option and f"DDP has {option}"
+
+    def check_ranks(self, world_size: int) -> None:
+        ddp: Any = self._ddp()
+        _check_ranks("DDP", ddp.process_group.size() if ddp else world_size, world_size)
+
+    @contextlib.contextmanager
+    def unarmed(self) -> Iterator[None]:
+        """Surrounds a call of DDP with gradients."""
+        ddp: Any = self._ddp()
+        # A static graph would count the passes of all turns in the first step, and then expect as
+        # many gradients while it averages. The dynamic one has the same results.
+        if ddp.static_graph:
+            compat.make_ddp_dynamic(ddp)
+
+        def end_forward(original: Callable[[object], object], output: object) -> object:
+            if self._is_arming:  # the backward pass runs inside the call of DDP
+                return original(output)
+            syncs = ddp.require_backward_grad_sync
+            with (
+                patched(ddp, "require_backward_grad_sync", False),
+                patched(ddp, "find_unused_parameters", False),
+            ):
+                output = original(output)
+            ddp.require_forward_param_sync = syncs
+            self.is_due |= syncs
+            return output
+
+        def count_ranks(original: Callable[[object], Any], joinable: object) -> object:
+            work = original(joinable)
+            if work:
+                (count,) = work.get_future().wait()
+                self.has_joined_ranks = count.item() < ddp.process_group.size()
+            return work
+
+        self.has_joined_ranks = False
+        with _patches.ddp_forward(ddp, Join, end_forward, count_ranks):
+            yield
+
+    def begin(self, outside: dict[Node, Tensor]) -> None:
+        self.may_overlap = not outside
+        self._stamps = stamps_of(self.weights())
+
+    def broadcasts_buffers(self) -> bool:
+        ddp: Any = self._ddp()
+        return bool(ddp.will_sync_module_buffers())
+
+    def takes_over_arming(self, native: object) -> bool:
+        """Returns whether the script arms this DDP's `native` reducer, and notes that."""
+        if self._is_arming or getattr(self._ddp(), "reducer", None) is not native:
+            return False
+        self.is_due = True
+        return True
+
+    @property
+    def finds_unused(self) -> bool:
+        return bool(getattr(self._ddp(), "find_unused_parameters", False))
+
+    def will_average(self) -> bool:
+        return self.is_due or bool(getattr(self._ddp(), "require_backward_grad_sync", False))
+
+    def can_end_in(self, loss: Tensor) -> bool:
+        """DDP needs exactly one gradient for each weight. A reentrant checkpoint hides its own."""
+        return self.is_due and self.may_overlap and self.are_all_in(leaves_of(nodes_of([loss])))
+
+    def are_all_in(self, leaves: dict[Node, Tensor]) -> bool:
+        weights = set(map(id, self.weights()))
+        return bool(weights) and weights.issubset(map(id, leaves.values()))
+
+    def backward(self, loss: Tensor, is_last: bool) -> None:
+        if is_last:
+            self._average(loss)
+        else:
+            loss.backward()
+
+    def end(self) -> None:
+        """Averages what no turn has."""
+        ddp = self._ddp()
+        weights = self.weights()
+        have_changed = list(map(operator.ne, stamps_of(weights), self._stamps))
+        if not (ddp and self.is_due and any(have_changed)):
+            return
+        if ddp.find_unused_parameters:
+            weights = [p for p in weights if p.grad is not None]
+        with torch.enable_grad():
+            outputs = Outputs(weights)
+            self._average(outputs.loss([p.new_zeros(()).expand(p.shape) for p in weights]))
+        # DDP would wait for the other weights, which a second backward pass may reach.
+        self.is_due = not (ddp.find_unused_parameters or all(have_changed))
+
+    def _average(self, loss: Tensor) -> None:
+        with self.armed(loss) as root, patched(self, "is_averaging", True):
+            root.backward()
+
+    @contextlib.contextmanager
+    def armed(self, loss: Tensor) -> Iterator[Tensor]:
+        """Yields `loss` as a tensor whose backward pass averages the gradients."""
+        ddp: Any = self._ddp()
+        self.is_due = False
+        with (
+            patched(ddp, "require_backward_grad_sync", True),
+            patched(ddp, "require_forward_param_sync", False),  # the script's calls decide that
+        ):
+            with patched(self, "_is_arming", True), torch.enable_grad():
+                loss = compat.arm_ddp(ddp, loss)
+            yield loss
+
+    def weights(self) -> list[Tensor]:
+        ddp = self._ddp()
+        return [p for p in ddp.parameters() if p.requires_grad] if ddp else []
+
+
+class DeepSpeedReducer(Reducer):
+    """The script's `engine.backward` has scaled the gradients, and ends the last pass."""
+
+    communicates = True
+    must_be_called = True
+
+    def __init__(self, engine: Any) -> None:
+        self._engine = weakref.ref(engine)
+        self._outside: set[Node] = set()  # weights whose gradient the script's pass has yet to give
+        self._has_bucket = False  # ZeRO has such gradients, and has not reduced them
+        self._ends_itself = False  # the script has called `loss.backward()` and not the engine
+        self._micro_step: int | None = None
+        self._hooks = contextlib.ExitStack()
+        if engine.zero_optimization_stage() != 2:  # which clears only `.grad`
+            _release_before_clearing(engine.optimizer)
+
+    def check_ranks(self, world_size: int) -> None:
+        engine: Any = self._engine()
+        _check_ranks("DeepSpeed", engine.dp_world_size, world_size)
+
+    def before_return(self) -> None:
+        engine: Any = self._engine()
+        if not engine.zero_optimization_partition_weights():
+            self._micro_step = getattr(engine.optimizer, "micro_step_id", None)
+
+    def begin(self, outside: dict[Node, Tensor]) -> None:
+        engine: Any = self._engine()
+        if self._micro_step is not None:  # older versions have counted the script's pass as a turn
+            engine.optimizer.micro_step_id = self._micro_step
+        self._hooks.close()
+        self._outside = set(outside)
+        self._has_bucket = False
+        self._ends_itself = not getattr(engine, "_running_engine_backward", True)
+        for node in outside:
+            self._hooks.enter_context(node.register_prehook(self._notice(node)))
+
+    def _notice(self, node: Node) -> Callable[[object], None]:
+        def hook(_: object) -> None:
+            if not holding.calls.is_busy:  # a turn's pass runs the same node
+                self._outside.discard(node)
+                self._has_bucket = True
+
+        return hook
+
+    def scale(self) -> float:
+        engine: Any = self._engine()
+        return 1 / engine.gradient_accumulation_steps() if self._ends_itself else 1
+
+    def backward(self, loss: Tensor, is_last: bool) -> None:
+        engine: Any = self._engine()
+        _patches.deepspeed_timers(engine)
+        with wrappers.with_several_passes([engine]):
+            if self._has_bucket:  # a weight may be in one bucket only once
+                self._has_bucket = False
+                with wrappers.accumulating([engine]):
+                    engine.allreduce_gradients()
+            ending: _patches.Patch
+            if not is_last or (self._outside and not self._ends_itself):
+                ending = wrappers.accumulating([engine])
+            else:
+                ending = _patches.deepspeed_reduction(engine, self._ends_itself)
+            with ending:
+                engine.backward(loss)
+        self.before_return()
+
+
+class ColossalReducer(Reducer):
+    communicates = True
+
+    def __init__(self, optimizer: Any) -> None:
+        self._optimizer = weakref.ref(optimizer)
+        _release_before_clearing(optimizer)
+
+    def backward(self, loss: Tensor, is_last: bool) -> None:
+        optimizer: Any = self._optimizer()
+        # The ranks that are still in their call have not entered the script's `no_sync`.
+        with patched(optimizer, "require_grad_sync", True):
+            optimizer.backward_by_grad(loss, torch.ones_like(loss))
+
+
+def _release_before_clearing(optimizer: object) -> None:
+    """Such an optimizer keeps the gradients of the earlier turns where they cannot be hidden."""
+    if optimizer is not None:
+        _patches.zero_grad(optimizer, lambda: holding.release("optimizer.zero_grad()"))
+
+
+def _check_ranks(wrapper: str, ranks: int, world_size: int) -> None:
+    if ranks != world_size:
+        raise UnsupportedError(
+            f"{wrapper} averages over {ranks} of {world_size} ranks; remove the script's own "
+            "tensor, pipeline or sequence parallelism, since SEQSYNC_SPLIT splits the tokens"
+        )
+
+
+class FsdpOptions:
+    """Those at a call. In a relay, only some ranks have seen what the script sets after it."""
+
+    _NAMES = "reduce_grads", "all_reduce_grads", "reshard_after_backward"
+
+    def __init__(self, module: nn.Module) -> None:
+        self._values: Sequence[tuple[object, str, object]] = [
+            (group, name, getattr(group, name))
+            for group in compat.fsdp_groups(module)
+            for name in self._NAMES
+        ]
+
+    @contextlib.contextmanager
+    def restored(self) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            for group, name, value in self._values:
+                stack.enter_context(patched(group, name, value))
+            yield

@@ -1,0 +1,195 @@
+"""Surrounds each backward pass of the script, once a model is watched.
+
+A call's node cannot see the rest of the graph. From here it learns whether it is the model's last,
+whether the loss also uses the model's weights, and which gradients the script has asked for.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import Node
+
+from seqsync import _patches
+from seqsync.errors import UnsupportedError
+from seqsync.torch._internals import compat
+from seqsync.torch._models.turns.adapter import process
+from seqsync.torch._split.backward import gradients
+from seqsync.torch._split.backward.reducers import DdpReducer
+from seqsync.torch._split.calls import watched
+from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.turns import holding, relay
+from seqsync.torch._split.turns.relay import CallInTurns, Wish
+
+
+@functools.cache
+def install() -> None:
+    _patches.script_backward(compat.uncompiled(_run, recursive=False))
+    _patches.before_optimizer_step(_before_step, after_closure=True)
+    _patches.ddp_arming(torch.distributed.Reducer, _takes_over_arming)  # type: ignore[attr-defined]
+
+
+def _takes_over_arming(native: object) -> bool:
+    """Armed now, DDP would average the first turn of the coming backward pass alone."""
+    reducers = {call.model.reducer for call in relay.alive}
+    return any(x.takes_over_arming(native) for x in reducers if isinstance(x, DdpReducer))
+
+
+def _run(
+    engine: Callable[..., Any],
+    roots: Sequence[Any],
+    grads: Sequence[Tensor],
+    retains_graph: bool,
+    creates_graph: bool,
+    inputs: Sequence[Any],
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    """`args` has `allow_unused` for `torch.autograd.grad`."""
+    run = functools.partial(engine, roots, grads, retains_graph, creates_graph)
+    models = watched.models()
+    if not _concerns_turns(models):
+        return run(inputs, *args, **kwargs)
+
+    due = [x for x in models if x.reducer.is_due]
+    nodes = gradients.nodes_of(roots)
+    leaves = gradients.leaves_of(nodes)
+    calls = [call for node in nodes if (call := getattr(node, "call_in_turns", None))]
+    del nodes
+    wish = Wish(kwargs["accumulate_grad"], None, creates_graph, retains_graph, set(), {})
+    _check(calls, inputs, wish)
+    try:
+        anchors = _tell_calls(calls, inputs, wish)
+        if not wish.accumulates:
+            return _with_found(run, inputs, anchors, wish.found, *args, **kwargs)
+        models = [x for x in models if x in due or any(x is call.model for call in calls)]
+        _prepare(calls, models, due, leaves)
+        if not (calls or inputs) and (reducer := _overlapping_reducer(due, roots, leaves)):
+            with reducer.armed(roots[0]) as root:
+                result = engine((root,), grads, retains_graph, creates_graph, (), *args, **kwargs)
+        else:
+            result = run((*inputs, *anchors), *args, **kwargs)
+    finally:
+        for call in calls:
+            call.wish = None
+    _finish(calls, models, due)
+    return result
+
+
+def _concerns_turns(models: list[WatchedModel]) -> bool:
+    """Returns False for a pass of seqsync's own, and for one that cannot reach a watched call."""
+    if holding.calls.is_busy or process.turn or compat.in_backward():
+        return False
+    if any(x.reducer.is_averaging for x in models):
+        return False
+    return bool(relay.alive) or any(x.reducer.is_due or x.others_are_in_backward for x in models)
+
+
+def _check(calls: list[CallInTurns], inputs: Sequence[Any], wish: Wish) -> None:
+    if calls and wish.accumulates and wish.creates_graph:
+        raise UnsupportedError(
+            "a split call has no backward(create_graph=True); use torch.autograd.grad"
+        )
+    for call in calls:
+        call.inner_outputs.check(inputs, call.model.line)
+    for model in watched.models() if wish.accumulates else ():
+        if model.others_are_in_backward and not any(call.model is model for call in calls):
+            model.others_are_in_backward = False
+            error = model.explained(UnsupportedError("this rank has skipped a batch", "INVALID"))
+            model.runtime.jobs.abort(error)
+            raise error
+
+
+def _tell_calls(calls: list[CallInTurns], inputs: Sequence[Any], wish: Wish) -> list[Tensor]:
+    """Returns the further inputs without which the pass would not run their nodes."""
+    anchors = []
+    for model in {call.model for call in calls}:
+        own = {call for call in calls if call.model is model}
+        weights = _named_weights(model, inputs) if inputs else None
+        for call in own:
+            call.wish = wish._replace(weights=weights, unfinished=own)
+            anchors += [call.anchor] if weights else []
+    return anchors
+
+
+def _named_weights(model: WatchedModel, inputs: Sequence[Any]) -> dict[int, Tensor]:
+    named = set(map(id, inputs))
+    return {i: p for i, p in enumerate(model.weights()) if id(p) in named}
+
+
+def _prepare(
+    calls: list[CallInTurns],
+    models: list[WatchedModel],
+    due: list[WatchedModel],
+    leaves: dict[Node, Tensor],
+) -> None:
+    for model in models:
+        model.local_gradients.check()
+    for call in calls:
+        call.before_backward()
+    for model in models:
+        weights = model.weight_ids()
+        outside = {node: leaf for node, leaf in leaves.items() if id(leaf) in weights}
+        if outside and model.communicates:  # all ranks must reduce these in the same pass
+            holding.release("a weight of the model in the loss")
+        model.reducer.begin(outside)
+        # Each group decides for itself when it averages, and all must do so in one order.
+        if isinstance(model.reducer, DdpReducer) and model.has_several_groups:
+            model.reducer.may_overlap &= len(due) == 1 and not model.reducer.finds_unused
+
+
+def _overlapping_reducer(
+    due: list[WatchedModel], roots: Sequence[Any], leaves: dict[Node, Tensor]
+) -> DdpReducer | None:
+    """Returns the DDP that may average during a pass through whole calls, as in the plain run."""
+    if len(due) != 1 or len(roots) != 1 or not isinstance(roots[0], Tensor):
+        return None
+    (model,) = due
+    reducer = model.reducer
+    if not isinstance(reducer, DdpReducer) or (reducer.finds_unused and model.has_several_groups):
+        return None
+    return reducer if reducer.are_all_in(leaves) else None
+
+
+def _finish(calls: list[CallInTurns], models: list[WatchedModel], due: list[WatchedModel]) -> None:
+    for model in models:
+        own = [call for call in calls if call.model is model]
+        if model in due:
+            model.reducer.end()
+        if model in due and not model.reducer.is_due:
+            model.local_gradients.end()
+        elif own and model not in due and not model.communicates:
+            model.local_gradients.after_backward(not all(call.sums_on_owner for call in own))
+
+
+def _before_step(optimizer: Any) -> None:
+    groups = getattr(optimizer, "param_groups", ())
+    for model in watched.models() if not holding.calls.is_busy else ():
+        model.local_gradients.before_step(id(p) for group in groups for p in group["params"])
+
+
+def _with_found(
+    run: Callable[..., Any],
+    inputs: Sequence[Any],
+    anchors: list[Tensor],
+    found: dict[int, Tensor],
+    allows_unused: bool,
+    **kwargs: Any,
+) -> Any:
+    """Runs `torch.autograd.grad`. The calls' nodes put the gradients of weights in `found`."""
+    if not anchors:
+        return run(inputs, allows_unused, **kwargs)
+    results = []
+    for x, grad in zip(inputs, run((*inputs, *anchors), True, **kwargs), strict=False):
+        parts = [part for part in (grad, found.get(id(x))) if part is not None]
+        if not (parts or allows_unused):
+            raise RuntimeError(
+                "One of the differentiated Tensors appears to not have been used in the graph. "
+                "Set allow_unused=True if this is the desired behavior."
+            )
+        results.append(functools.reduce(torch.add, parts) if parts else None)
+    return tuple(results)

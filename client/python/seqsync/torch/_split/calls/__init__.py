@@ -1,0 +1,9 @@
+"""Decides which calls of a model take turns.
+
+A call passes through these files in order:
+
+    watching.py     wraps a model once, so that its calls reach the next file
+    entry.py        chooses the route of each call, without communication
+    beginning.py    has the ranks agree on the call, and on the order of its turns
+    watched.py      keeps what lasts from one call to the next, and lets the ranks meet
+"""

@@ -1,0 +1,325 @@
+"""What this process knows of a model whose calls take turns under SEQSYNC_SPLIT."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import itertools
+import weakref
+from collections.abc import Sequence
+from typing import Any, Protocol, TypeVar
+
+from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.torch._core.averaging import experts, owners
+from seqsync.torch._core.consistency import replicas
+from seqsync.torch._core.consistency.handshakes import Intent
+from seqsync.torch._core.runtime import Runtime
+from seqsync.torch._internals import compat
+from seqsync.torch._models.adapter import Adapter
+from seqsync.torch._models.turns.adapter import TurnAdapter, adapters_for
+from seqsync.torch._split.backward.local_gradients import LocalGradients
+from seqsync.torch._split.backward.reducers import Reducer
+from seqsync.torch._split.short.awaiting import AwaitingCalls
+from seqsync.torch._split.short.limits import Limits
+from seqsync.torch._split.short.planner import Planner
+from seqsync.torch._split.turns import holding
+from seqsync.torch._split.turns.hold_times import HoldTimes
+
+T = TypeVar("T")
+
+MARK = "_seqsync_watched"  # the attribute of a module that has its `WatchedModel`
+
+_MEETING_VALUES = 12  # all meetings have as many, so that ranks at different ones can tell
+_ABSENCES = "TIMEOUT", "WORKER_LOST", "INVALID"
+
+_models: weakref.WeakValueDictionary[int, WatchedModel] = weakref.WeakValueDictionary()
+_serial_numbers = itertools.count()
+
+
+class VariableState(Protocol):
+    """What a model needs of the variable."""
+
+    def size(self) -> int:
+        """Returns the number of ranks in a group."""
+
+    def threshold(self) -> int | None:
+        """Returns the most tokens that fit whole, if the user has said that."""
+
+    def start(self) -> dict[str, Any]:
+        """Compares the ranks' variables, and returns the options for memory. Collective."""
+
+    def report(self, text: str) -> None:
+        """Logs `text` once, on rank 0."""
+
+    def report_overruled(self) -> None: ...
+
+    def note_split(self, names: str, size: int) -> None: ...
+
+    def note_whole(self, reason: str) -> None:
+        """Keeps the reason for a training call that is not split, in case that none is."""
+
+
+class Meeting(enum.IntEnum):
+    """Why the ranks wait for each other."""
+
+    CALL = 1
+    HOLDER = 2  # until the owner of the running turn brings its gradients, or lets the others go
+    BACKWARD = 3
+    DERIVATIVE = 4
+    BUFFERS = 5  # before DDP broadcasts them
+    OPTIONAL_CALL = 6  # which runs whole unless all ranks make it
+
+
+def models() -> list[WatchedModel]:
+    """Returns those that are alive, in an order that is equal on all ranks."""
+    return list(_models.values())
+
+
+class WatchedModel:
+    """A model, without its wrappers. Until `start`, nothing here communicates."""
+
+    holds: HoldTimes
+
+    def __init__(self, module: nn.Module, run: VariableState) -> None:
+        self.module = module
+        self.run = run
+        self.reducer = Reducer()
+        self.adapter: TurnAdapter | None = None
+        self.line = ""  # of the latest call in the script
+        self.planned_calls = 0
+        self.has_repeated = False  # a forward pass
+        self.has_tensor_hooks = False  # as a split call has shown
+        self.obstacles: dict[nn.Module, str] = {}  # that a call of the module has shown
+        self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
+        self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`
+        self.local_gradients = LocalGradients(self.weights, run.report)
+        self.awaiting = AwaitingCalls()  # that have run whole
+        self.others_are_in_backward = False  # and wait for that of this rank
+        self._other_weights = WeakIdKeyDictionary()  # that its turns have trained
+        self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients
+        self._planners: dict[bool, Planner] = {}  # by `_in_step`
+        self._calls = 0
+        self._has_waited = False  # the script has needed the other ranks, in this step
+        self._had_waited = False  # in the previous one
+        self._is_overruled = False
+        self._in_step = False  # all groups make the same passes
+        self._has_reported_replay = False
+        self._alone_since: dict[str, int] | None = None  # the collectives begun by then
+        _models[next(_serial_numbers)] = self
+
+    def __reduce__(self) -> tuple[type[None], tuple[()]]:
+        """A copy of the module, as for an average of its weights, is not watched."""
+        return type(None), ()
+
+    @property
+    def runtime(self) -> Runtime:
+        assert self.adapter
+        return self.adapter.context.runtime
+
+    @property
+    def communicates(self) -> bool:
+        """Whether its passes have collectives of all ranks, which all must then run in step."""
+        return self.reducer.communicates or self.gathers
+
+    @functools.cached_property
+    def gathers(self) -> bool:
+        """Whether its forward pass has such collectives. Each call looks again."""
+        return owners.has_sharded_weights(self.module) or bool(experts.layers_of(self.module))
+
+    @property
+    def has_several_groups(self) -> bool:
+        return self.adapter is not None and self.runtime.group.size < self.runtime.everyone.size
+
+    def is_on(self) -> bool:
+        """Returns False if the script splits the model in its own way, or wants no split."""
+        if self.adapter:
+            return self.adapter.is_watched
+        if not self._is_overruled and any(x._is_parallelized() for x in models()):
+            self._is_overruled = True
+            self.run.report_overruled()
+        has_loop = getattr(Adapter.of(self.module), "has_loop", False)
+        return not (self._is_overruled or has_loop) and self.run.size() > 1
+
+    def _is_parallelized(self) -> bool:
+        adapter = Adapter.of(self.module) or next(iter(Adapter.containing([self.module])), None)
+        if adapter is None:  # a `Context` marks the weights of its module
+            return any(map(replicas.is_marked_equal, self.module.parameters()))
+        return not isinstance(adapter, TurnAdapter)
+
+    def _start(self) -> None:
+        """Precedes the first call that takes turns. Collective."""
+        options = self.run.start()
+        (adapter,) = adapters_for([self.module], self.run.size(), keeps_weights=True, **options)
+        self.reducer.check_ranks(adapter.context.runtime.everyone.size)
+        adapter.is_watched = True
+        self.adapter = adapter
+        self.holds = HoldTimes(self.runtime.device)
+        holding.install()
+
+    def begin_call(self) -> None:
+        """Precedes the meeting for a call. A trainer may wrap a model that it has evaluated."""
+        if self.adapter is None:
+            self._start()
+        assert self.adapter
+        vars(self).pop("gathers", None)
+        self.adapter.is_in_zero |= self.reducer.communicates
+        was_in_step, self._in_step = self._in_step, self.communicates
+        # Whatever first needs the other ranks must not interrupt a layer that gathers its weights.
+        self._had_waited |= self._in_step and not was_in_step
+
+    def warn_of_whole(self, reason: str) -> None:
+        self.run.note_whole(reason)
+        warn(f"a call saves no memory: {reason}", key="whole call", scope=self)
+
+    def warn_of_first_call(self, reason: str) -> None:
+        name = type(self.module).__name__
+        self.warn_of_whole(f"{name} ran unsplit at first, since {reason}; later calls are split")
+
+    # Weights
+
+    def add_weight(self, leaf: Tensor) -> None:
+        self._other_weights[leaf] = None
+
+    def weights(self) -> list[Tensor]:
+        """Returns the tensors in which its gradients accumulate, such as a LoRA's beside it."""
+        sharded = list(compat.fsdp_parameters(self.module))
+        gathered = {key for entry in sharded for key in entry.ids}
+        found = itertools.chain(self.module.parameters(), list(self._other_weights))
+        others = {id(p): p for p in found if id(p) not in gathered and p.is_leaf}
+        return [*(entry.sharded for entry in sharded), *others.values()]
+
+    def weight_ids(self) -> set[int]:
+        """Returns the ids of all tensors that stand for these."""
+        gathered = {key for entry in compat.fsdp_parameters(self.module) for key in entry.ids}
+        return gathered.union(map(id, self.weights()))
+
+    def needs_own_gradients(self) -> bool:
+        """Returns whether the script may use those of the next call before their average."""
+        is_averaged = self.communicates or self.reducer.will_average()
+        return self.local_gradients.must_be_own and not is_averaged
+
+    # Short calls
+
+    def limits(self, module: nn.Module, has_gradients: bool) -> Limits:
+        key = module, has_gradients
+        if key not in self._limits:
+            self._limits[key] = Limits(module)
+        return self._limits[key]
+
+    def planner(self) -> Planner:
+        """Returns that of the ranks at a meeting. Collective."""
+        if self._in_step not in self._planners:
+            self._planners[self._in_step] = Planner(self.runtime, self._in_step)
+        return self._planners[self._in_step]
+
+    # Relay or replay
+
+    def expects_wait(self) -> bool:
+        """Returns whether the next call is likely to end in a replay, or would be faster in one."""
+        if self.holds.are_slow():
+            self._report_replay(f"the code after the call at {self.line} outlasts a forward pass")
+            return True
+        # The backward pass of such a call would need all ranks, and gives no notice in time.
+        is_awaited = any(x.awaiting and x.communicates for x in models())
+        return self._has_waited or self._had_waited or is_awaited
+
+    def note_wait(self, cause: str) -> None:
+        self._has_waited = True
+        self._report_replay(f"{cause} comes between its call and the end of backward()")
+
+    def end_step(self) -> None:
+        self._had_waited = self._has_waited
+        self._has_waited = False
+
+    def _report_replay(self, reason: str) -> None:
+        if self._has_reported_replay:
+            return
+        self._has_reported_replay = True
+        size = self.runtime.group.size
+        # This is a share of a forward pass. A step costs three, or with checkpoints four.
+        repeated = (size - 1) / size
+        self.run.report(
+            f"repeats {size - 1} of {size} forward passes of {type(self.module).__name__}, which "
+            f"adds {repeated / 4:.0%} to {repeated / 3:.0%} to its FLOPs, since {reason}"
+        )
+
+    # Meetings
+
+    def have_all_come(self) -> bool:
+        """Returns False if others have gone on to a collective or to their backward pass."""
+        if self._in_step:  # it cannot be alone
+            return True
+        begun = compat.collectives_begun()
+        if self._alone_since == begun:
+            return False
+        intents = self._intents_of_all(Intent.CALL)
+        self._alone_since = begun if Intent.AWAY in intents else None
+        self.others_are_in_backward = Intent.CONTINUE in intents
+        return not intents & {Intent.AWAY, Intent.CONTINUE}
+
+    def meet_for_backward(self, number: int) -> None:
+        """Another rank may make further calls first, which then run whole. Collective."""
+        has_met = False
+        while not has_met:  # each round has its deadline
+            if self._in_step or Intent.CALL not in self._intents_of_all(Intent.CONTINUE):
+                has_met = bool(self.meet(Meeting.BACKWARD, number))
+        self.others_are_in_backward = False
+
+    def _intents_of_all(self, intent: Intent) -> set[Intent]:
+        assert self.adapter
+        try:
+            self.runtime.jobs.reopen_if_closed()
+            return self.adapter.reads.intents_of_all(intent)
+        except Error as error:
+            raise self.explained(error) from None
+
+    def meet(self, reason: Meeting, number: int, *values: int) -> list[list[int]]:
+        """Returns the `values` of the ranks that run in step with this one. Collective.
+
+        If only some of them are at an optional call, it returns none. The others meet again.
+        """
+        rows = self._exchange(reason, number, values)
+        if len({row[0] == Meeting.OPTIONAL_CALL for row in rows}) > 1:
+            return []
+        if len({tuple(row[:2]) for row in rows}) > 1:
+            raise self.explained(UnsupportedError("the ranks are at different lines", "INVALID"))
+        self._calls = max(row[2] for row in rows)  # they may differ after an error
+        return [row[3:] for row in rows]
+
+    def _exchange(self, reason: Meeting, number: int, values: tuple[int, ...]) -> list[list[int]]:
+        runtime = self.runtime
+        padded = *values, *[0] * (_MEETING_VALUES - len(values))
+        try:
+            runtime.revive()
+            ranks = runtime.everyone if self._in_step else runtime.group
+            return ranks.numbers(reason, number, self._calls, *padded)
+        except Error as error:
+            raise self.explained(error) from None
+
+    def next_number(self, reason: Meeting | None = None, number: int = 0) -> int:
+        """Returns the number of a new call, after a meeting or with one for `reason`."""
+        if reason:
+            self.meet(reason, number)
+        self._calls += 1
+        return self._calls
+
+    def own_group(self, rows: Sequence[T]) -> Sequence[T]:
+        """Returns those of the `rows` of a meeting that this rank's group has sent."""
+        size = self.runtime.group.size
+        first = self.runtime.everyone.rank // size * size if self._in_step else 0
+        return rows[first : first + size]
+
+    def explained(self, error: Error) -> Error:
+        if error.code not in _ABSENCES:
+            return error
+        return type(error)(
+            f"{error}; all ranks must make the same training calls of "
+            f"{type(self.module).__name__}, as at {self.line}, and the same backward passes. A "
+            "rank that calls it alone needs torch.no_grad() or eval(). Between a call and "
+            "backward(), a rank may wait for another only in a collective, and not in a store or "
+            "for a file",
+            error.code,
+        )

@@ -1,0 +1,241 @@
+"""Logits that the owner of a batch never holds at once, although its script computes the loss.
+
+    logits = defer(steps, (hidden, weight))  # computes nothing
+    logits = logits[:, :-1].float()          # nor do the operators of `rules.py`
+    loss = F.cross_entropy(logits.mT, y)     # those of `reductions.py` run on blocks of rows
+
+Any other use computes them whole, once. Nothing here communicates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import get_gradient_edge, saved_tensors_hooks
+
+from seqsync.torch._core.structure import map_tensors, tensors_of
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded.logits import head_chunks
+from seqsync.torch._sharded.logits.head_chunks import Transform
+from seqsync.torch._sharded.tensor import Uncomputed
+from seqsync.torch._split.outputs.logits import reductions, rules
+from seqsync.torch._split.outputs.logits.tensor import (
+    TermTensor,
+    as_plain,
+    gradients_of,
+    is_deferred,
+)
+from seqsync.torch._split.outputs.logits.terms import Linear, RowWise, heads_of
+
+# The methods and properties that reach a tensor's memory without an operator.
+_READ_MEMORY = """__repr__ __format__ __reduce_ex__ __deepcopy__ __array__ __dlpack__ tolist numpy
+    __cuda_array_interface__ data_ptr const_data_ptr untyped_storage storage is_shared
+    share_memory_ apply_ map_ as_subclass""".split()
+_CHANGE_HISTORY = "requires_grad_ detach_ requires_grad=".split()
+_RUN_BACKWARD = Tensor.backward, torch.autograd.backward, torch.autograd.grad
+# Fabric's hook only checks who has started the backward pass, and does not read the gradient.
+_FABRIC = "lightning.fabric.wrappers", "lightning_fabric.wrappers"
+
+
+def defer(steps: Sequence[Transform], operands: Sequence[Tensor]) -> Tensor:
+    """Returns `own_logits.compute(steps, operands)` without computing it.
+
+    Nothing may write to `operands` later. Inside a custom autograd function or a backward pass,
+    `steps` compute the logits.
+    """
+    with saved_tensors_hooks(Tensor.detach, lambda x: x):  # `save_on_cpu` would copy the operands
+        logits = _head(Linear(*operands), *operands)
+    return head_chunks.apply_steps(steps, logits)
+
+
+def computed(x: Tensor) -> Tensor:
+    """Returns deferred logits as a plain tensor that shares their memory, and any other as is."""
+    return as_plain(x, "a use as a plain tensor")
+
+
+def parts_of(x: Tensor) -> tuple[list[Transform], list[Tensor]] | None:
+    """Returns the arguments with which `defer` gives `x` again, if there are any."""
+    if not (isinstance(x, OwnLogits) and is_deferred(x)):
+        return None
+    steps: list[Transform] = []
+    term = x.term
+    while not term.needs_whole_gradient() and term.passes_gradient == x.term.passes_gradient:
+        if isinstance(term, Linear):
+            return steps, [
+                each.read() if each.original is None else each.original for each in term.operands
+            ]
+        if not (isinstance(term, RowWise) and term.is_pointwise and len(term.parents) == 1):
+            break
+        steps.insert(0, term.on_rows)
+        (term,) = term.parents
+    return None
+
+
+def padded(
+    pad: Callable[..., Any], tensor: Any, dim: int = 0, pad_index: int = 0, pad_first: bool = False
+) -> Any:
+    """Returns `pad(tensor, ...)` of accelerate, in which deferred logits stay deferred.
+
+    It pads their positions in their place, and so makes the same collectives.
+    """
+    deferred = {
+        path: x
+        for path, x in tensors_of([tensor]).items()
+        if is_deferred(x) and 0 <= dim < x.ndim - 1
+    }
+
+    def positions(path: str, x: Tensor) -> Tensor:
+        if path not in deferred:
+            return x
+        sizes = [size if axis == dim else 1 for axis, size in enumerate(x.shape)]
+        return torch.arange(x.shape[dim], device=x.device).view(sizes) + pad_index + 1
+
+    def rows(path: str, numbers: Tensor) -> Tensor:
+        if path not in deferred:
+            return numbers
+        index = (numbers.flatten() - pad_index - 1).clamp(min=0)
+        subscript: Any = *[slice(None)] * dim, index
+        return deferred[path][subscript].masked_fill(numbers == pad_index, pad_index)
+
+    (stand_ins,) = map_tensors([tensor], positions)
+    return map_tensors([pad(stand_ins, dim, pad_index, pad_first)], rows)[0]
+
+
+class _Head(torch.autograd.Function):
+    """The linear layer. Its backward method only has work if the whole gradient is computed."""
+
+    @staticmethod
+    def forward(ctx: Any, term: Linear, hidden: Tensor, *weights: Tensor) -> Tensor:
+        ctx.set_materialize_grads(False)
+        ctx.save_for_backward(hidden, *weights)
+        geometry = hidden.new_empty((*hidden.shape[:-1], term.classes), device="meta")
+        return OwnLogits.of(term, geometry, hidden.device)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor | None) -> tuple[Tensor | None, ...]:
+        if grad is None:
+            return (None,) * len(ctx.needs_input_grad)
+        with torch.enable_grad():
+            operands = [x.view_as(x) for x in ctx.saved_tensors]  # without the hooks of `x`
+            stand_in = head_chunks.stand_in((), operands)
+        return None, *gradients_of(stand_in, operands, computed(grad))
+
+
+_head: Callable[..., Tensor] = compat.raw_apply(_Head)
+
+
+class OwnLogits(TermTensor, Uncomputed):
+    """Deferred logits, or a deferred result of an operator on them."""
+
+    def computed(self) -> Tensor:
+        return computed(self)
+
+    @classmethod
+    @compat.uncompiled
+    def __torch_function__(
+        cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        result = reductions.apply(func, args, kwargs)
+        if result is not NotImplemented:
+            return result
+        if func in _RUN_BACKWARD:
+            return _run_backward(func, args, kwargs)
+        name = _name_of(func)
+        if args and isinstance(args[0], OwnLogits):
+            result = _run_method(name, func, args[0], args[1:], kwargs)
+            if result is not NotImplemented:
+                return result
+        with compat.without_subclasses():
+            result = func(*args, **kwargs)
+        # In a custom function, `x.contiguous()` usually precedes a kernel that needs the memory.
+        if name == "contiguous" and compat.in_custom_function(None):
+            return as_plain(result, "a custom autograd function")
+        return result
+
+    @classmethod
+    @compat.uncompiled
+    def __torch_dispatch__(  # type: ignore[override]
+        cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        with compat.without_subclasses():
+            result = rules.apply(func, args, kwargs)
+            if result is NotImplemented and torch.is_inference_mode_enabled():
+                result = func.decompose(*args, **kwargs)  # which autograd does otherwise
+            return _run_whole(func, args, kwargs) if result is NotImplemented else result
+
+
+def _name_of(func: Any) -> str:
+    """Returns the name of a function or a property. That of an assignment ends with "="."""
+    name = getattr(func, "__name__", "")
+    if name not in ("__get__", "__set__"):
+        return name
+    descriptor = getattr(func.__self__, "fget", func.__self__)
+    return f"{descriptor.__name__}{'=' if name == '__set__' else ''}"
+
+
+def _run_method(
+    name: str, func: Any, x: OwnLogits, rest: Sequence[Any], kwargs: dict[str, Any]
+) -> Any:
+    """Handles the methods that are no operators. `NotImplemented` lets PyTorch run them on `x`."""
+    if name in _READ_MEMORY:
+        plain = x.plain(name)
+        if x.is_leaf:  # only a leaf can be copied
+            plain = plain.detach().requires_grad_(x.requires_grad)
+        return func(plain, *rest, **kwargs)
+    if name == "data=":
+        x.stored("an assignment to .data")
+        return x.become(computed(rest[0]).detach())
+    if name in _CHANGE_HISTORY:
+        x.stored(name.rstrip("="))
+    if name == "register_hook" and _is_of_fsdp(*rest, **kwargs):
+        operands = (each.original for head in heads_of([x.term]) for each in head.operands)
+        if (first := next((each for each in operands if each is not None), None)) is not None:
+            return first.register_hook(*rest, **kwargs)
+    if name == "retain_grad" or (name == "register_hook" and not _is_of_fabric(*rest, **kwargs)):
+        x.observe(name)
+    return NotImplemented
+
+
+def _is_of_fsdp(hook: object) -> bool:
+    """FSDP2's hook only waits for the backward pass to begin, which an operand shows too."""
+    return type(getattr(hook, "__self__", None)).__name__ == "FSDPState"
+
+
+def _is_of_fabric(hook: object) -> bool:
+    return getattr(getattr(hook, "func", None), "__module__", None) in _FABRIC
+
+
+def _run_backward(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Replaces the logits among the arguments, since other subclasses must work in the pass."""
+
+    def edge(x: OwnLogits) -> object:
+        x.observe(f"torch.autograd.{func.__name__}")
+        if func is not torch.autograd.grad:
+            x.retain_grad()
+        with torch.enable_grad():
+            return get_gradient_edge(x)
+
+    if func is torch.autograd.grad:
+        args = args[0], compat.tree_map_only(OwnLogits, edge, args[1]), *args[2:]
+    elif kwargs.get("inputs") is not None:
+        inputs = kwargs["inputs"]
+        inputs = [inputs] if isinstance(inputs, Tensor) else inputs
+        kwargs = kwargs | {"inputs": compat.tree_map_only(OwnLogits, edge, inputs)}
+    args, kwargs = compat.tree_map_only(OwnLogits, computed, (args, kwargs))
+    return func(*args, **kwargs)
+
+
+def _run_whole(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    name = compat.schema_of(operator).name
+    values, options = compat.tree_map_only(OwnLogits, lambda x: x.stored(name), (args, kwargs))
+    result = operator(*values, **options)
+    written = compat.written_arguments(operator, args, kwargs)
+    for x, value in zip(written, compat.written_arguments(operator, values, options), strict=True):
+        if isinstance(x, OwnLogits) and not value.is_set_to(x.stored(name)):  # as by `squeeze_`
+            x.become(value)
+    return result

@@ -1,0 +1,166 @@
+"""Takes what a turn has produced out of its graph, and gives it to the owner's script.
+
+That is the return value, and whatever the call has left in attributes, variables and arguments.
+All of it becomes whole, since the owner's script runs alone. Logits are too large for that, so
+their owner gets the operands of the head, and computes what it reads (`logits/`).
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Sequence
+from typing import Any, NoReturn, TypeGuard
+
+from torch import Tensor
+
+from seqsync.errors import UnsupportedError, warn
+from seqsync.torch._core.averaging.owners import full_shape
+from seqsync.torch._models.sending import contents, own_logits
+from seqsync.torch._models.sending.packing import pack
+from seqsync.torch._sharded.call import agreed, source_line
+from seqsync.torch._sharded.logits.head_chunks import Transform
+from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split, whole_on_rank
+from seqsync.torch._split.outputs import logits
+from seqsync.torch._split.outputs.inner_outputs import InnerOutputs, find_inner
+from seqsync.torch._split.outputs.logits.tensor import LARGE_BYTES
+from seqsync.torch._split.state.saved import Edits
+from seqsync.torch._transport.group import Group
+
+_VOCABULARY = 1 << 13  # the fewest classes that are taken for one; features are narrower
+
+
+class _NoCacheError(UnsupportedError, AttributeError):
+    """`hasattr` must still work."""
+
+
+class _UnaskedCache:
+    """transformers returns the K/V of all layers by default, which a training step never reads."""
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise _NoCacheError(
+            "a split training call keeps its past_key_values only if it gets use_cache=True"
+        )
+
+    __getattr__ = __getitem__ = __iter__ = _refuse
+
+
+def _is_cache(value: object) -> bool:
+    cache = getattr(sys.modules.get("transformers.cache_utils"), "Cache", None)
+    return cache is not None and isinstance(value, cache)
+
+
+class Results:
+    """Those of one forward pass. Creating it is collective.
+
+    Args:
+        group: The ranks of the turn.
+        value: What the model has returned.
+        edits: What it has changed in containers.
+        written: The tensors among its arguments that it has changed in place, by position.
+        drops_cache: Whether the script has not asked for a KV cache.
+        owner: The only rank that needs them. With None, all do.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        value: object,
+        edits: Edits,
+        written: dict[int, Tensor],
+        drops_cache: bool = False,
+        owner: int | None = None,
+    ) -> None:
+        common = _common_paths(group, edits)
+        self._other_edits = {path: x for path, x in edits.items() if path not in common}
+        packed = pack(
+            (value, {path: edits[path] for path in common}, written),
+            "an output of the model",
+            keeps=lambda x: callable(x) or (drops_cache and _is_cache(x)),
+        )
+        references = [_UnaskedCache() if _is_cache(x) else x for x in packed.references]
+        self._packed = packed._replace(tensors=[], references=references)
+        # For each tensor, the steps and the number of operands of its head, if it has one.
+        self._heads: list[tuple[Sequence[Transform], int] | None] = []
+        self.tensors: list[Tensor] = []
+        self.only_on_owner: set[int] = set()  # the positions of those that are empty elsewhere
+        sources = []
+        with agreed():
+            for x in packed.tensors:
+                steps, operands = _parts_of_logits(x)
+                sources.append(operands[0] if operands else _source_of(x))
+                self._heads.append((steps, len(operands)) if operands else None)
+                if operands:
+                    self.tensors += map(full_tensor, operands)
+                elif owner is not None and _are_large_logits(x):
+                    _warn_of_whole_logits(x)
+                    self.only_on_owner.add(len(self.tensors))
+                    self.tensors.append(whole_on_rank(x, owner))
+                else:
+                    self.tensors.append(full_tensor(x))
+        self._are_inner = find_inner(sources)
+        self.inner = InnerOutputs()  # among those that `unpack` has returned
+
+    def unpack(self, tensors: Sequence[Tensor]) -> tuple[Any, Edits, dict[int, Tensor]]:
+        """Returns the arguments of the constructor, with `tensors` in the place of its own."""
+        remaining = iter(tensors)
+        restored = []
+        for head in self._heads:
+            if head:
+                steps, count = head
+                restored.append(logits.defer(steps, list(itertools.islice(remaining, count))))
+            else:
+                restored.append(next(remaining))
+        inner = itertools.compress(restored, self._are_inner)
+        self.inner = InnerOutputs([x for x in inner if x.requires_grad])
+        value, edits, written = self._packed.unpack(restored)
+        return value, self._other_edits | edits, written
+
+
+def _parts_of_logits(x: Tensor) -> tuple[Sequence[Transform], Sequence[Tensor]]:
+    """Returns the steps and the operands of deferred logits, and of any other tensor none."""
+    if head := own_logits.head_of(x):
+        return head.steps, (head.hidden, *head.weights)
+    return logits.parts_of(x) or ((), ())
+
+
+def _source_of(x: Tensor) -> Tensor:
+    """The split call has already gathered a small output."""
+    return x.origin.source if type(x) is Sharded and x.origin else x
+
+
+def _are_large_logits(x: Tensor) -> TypeGuard[Sharded]:
+    return is_split(x) and x.shape[-1] >= _VOCABULARY and x.nbytes >= LARGE_BYTES
+
+
+def _warn_of_whole_logits(x: Sharded) -> None:
+    """Those of a few tokens are smaller than their head's weight, and so were not deferred."""
+    weights = x.call.context.module.parameters()
+    if any(full_shape(p).numel() > x.numel() for p in weights):
+        return
+    warn(
+        f"the call at {source_line()} returns logits ({x.nbytes / 2**20:.0f} MiB) that do not come "
+        "straight from one linear layer, so its owner gets them whole and saves none of their "
+        "memory; a loss inside the model's call would be split too",
+        key="whole logits",
+    )
+
+
+def _common_paths(group: Group, edits: Edits) -> list[str]:
+    """Returns where all ranks have left tensors of the call. One may have a hook of its own."""
+    found = []
+    for path, edit in sorted(edits.items()):
+        if shapes := _shapes_of_call(edit):
+            found.append((path, shapes))
+    if group.compare(edits=found):
+        by_rank = group.objects(found)
+        found = [each for each in found if all(each in theirs for theirs in by_rank)]
+    return [path for path, _ in found]
+
+
+def _shapes_of_call(edit: contents.Edit) -> list[tuple[int, ...]]:
+    try:
+        tensors = pack(contents.values_of(edit), "a value").tensors
+    except UnsupportedError:  # the model has put an object of its own into an argument
+        return []
+    return [tuple(x.shape) for x in tensors if type(x) is Sharded or x.requires_grad]

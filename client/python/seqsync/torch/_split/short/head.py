@@ -1,0 +1,47 @@
+"""Defers the logits of a whole call, as a split call does. They often outweigh all its layers."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from seqsync._patches import patched
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded.logits.head import dtype_of_linear
+from seqsync.torch._split.outputs import logits
+
+
+def layers_like(module: nn.Module, shape: tuple[int, int]) -> tuple[nn.Linear, ...]:
+    """Returns the ordinary linear layers in `module` that have a weight of this `shape`."""
+    layers = (x for x in module.modules() if isinstance(x, nn.Linear))
+    return tuple(x for x in layers if (x.out_features, x.in_features) == shape and _is_ordinary(x))
+
+
+def _is_ordinary(layer: nn.Linear) -> bool:
+    return type(layer).forward is nn.Linear.forward and "forward" not in vars(layer)
+
+
+@contextlib.contextmanager
+def deferring(heads: Sequence[nn.Linear]) -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for head in heads:
+            stack.enter_context(patched(head, "forward", functools.partial(_forward, head)))
+        yield
+
+
+@compat.uncompiled
+def _forward(head: nn.Linear, input: Tensor) -> Tensor:
+    weights = [head.weight] if head.bias is None else [head.weight, head.bias]
+    dtype = dtype_of_linear(input, weights)
+    if dtype is None or type(input) is not Tensor or not logits.rules.may_defer():
+        return nn.Linear.forward(head, input)
+    # These are copies, since FSDP2 frees the weights. The input's is the last, so that a hook on it
+    # precedes the gradients of the weights.
+    weights = [weight.to(dtype, copy=True) for weight in weights]
+    hidden = input.to(dtype, copy=True)
+    with torch.autocast(input.device.type, enabled=False):
+        return logits.defer((), [hidden, *weights])

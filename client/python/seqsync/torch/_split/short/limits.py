@@ -1,0 +1,98 @@
+"""Decides whether a call fits whole: whether it needs no more memory than a share has needed.
+
+The rule depends on sizes alone, and not on free memory. So a run repeats, and the peak never rises.
+A resumed run begins again without any share, and so needs no more memory than the first.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+from torch import nn
+
+from seqsync.torch._models.cost import AssumedTransformer
+from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._split.short import head
+from seqsync.torch._split.short.tokens import Sizes, TokenCounts
+
+# Bytes at the peak. A turn has only the first kind, but a whole call may have all.
+_FEATURE_BYTES = 64  # for a token and a feature: the least that a layer's backward pass needs
+_LOGIT_BYTES = 14  # for a token and a class: the logit, the log-softmax and two gradients
+_MASK_BYTES = 3  # for a pair of tokens: a flag, and the bias that PyTorch makes of it
+_SCORE_BYTES = 12  # for a pair and a head: the score, its softmax and a gradient
+_POSITIONS = 8  # later calls before one backward pass count as the last of these
+
+
+class Fit(NamedTuple):
+    """What a rank knows of its call."""
+
+    tokens: float
+    fits_whole: bool
+    defers_logits: bool = False  # or else it would not fit
+
+
+class Limits:
+    """What the split calls of one module have shown, with or without gradients.
+
+    A call's `position` is the number of the model's calls that await their backward pass. Each has
+    its own share, since their activations add up.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.transformer = AssumedTransformer.like(module)
+        self._counts = TokenCounts()
+        self._shares = [0.0] * (_POSITIONS + 1)  # in tokens, of the largest calls
+        self._head: tuple[int, int] | None = None  # the classes and the width of deferred logits
+        self._pair_cost = 0.0  # the memory of a pair of tokens, over that of a token
+        self._is_compiled = False
+
+    def add(self, sizes: Sizes, call: SplitCall, position: int, may_skip_padding: bool) -> None:
+        attended = max(call.attended_tokens, default=0)
+        self._counts.add(sizes, call.first_tokens, call.attended_tokens, call.group.size)
+        tokens = attended if may_skip_padding else max(attended, call.first_tokens)
+        share = tokens / call.group.size
+        # A whole call has no tiles, so its layers need the memory of all its tokens.
+        share = min(share, call.runtime.tile_tokens or share)
+        position = min(position, _POSITIONS)
+        self._shares[position] = max(self._shares[position], share)
+        self._head = self._head or call.deferred_head
+        self._pair_cost = max(self._pair_cost, _pair_cost(call))
+        self._is_compiled |= bool(call.graphs)
+
+    def predict(self, sizes: Sizes) -> float:
+        return self._counts.predict(sizes)
+
+    def fit(self, sizes: Sizes, samples: int, position: int, can_defer: bool) -> Fit:
+        tokens = self.predict(sizes)
+        share = self._shares[min(position, _POSITIONS)]
+        needed = tokens * (1 + self._pair_cost * tokens / samples)
+        if not (needed <= share and self._counts.fit_in_each_part(sizes)):
+            return Fit(tokens, False)
+        classes, width = self._head or (0, 1)
+        if needed + tokens * _LOGIT_BYTES * classes / (_FEATURE_BYTES * width) <= share:
+            return Fit(tokens, True)
+        return Fit(tokens, can_defer, can_defer)
+
+    def heads_in(self, module: nn.Module) -> tuple[nn.Linear, ...]:
+        """Returns the layers whose logits a whole call can defer."""
+        return head.layers_like(module, self._head) if self._head and not self._is_compiled else ()
+
+
+def _pair_cost(call: SplitCall) -> float:
+    """A split call replaces the dense masks of transformers, and attention that stores scores."""
+    runtime = call.runtime
+    configs = (getattr(x, "config", None) for x in runtime.settings.module.modules())
+    kernels = {getattr(config, "_attn_implementation", None) for config in configs}
+    cost = 0.0
+    for layer in runtime.jobs.layers:
+        if runtime.device.type == "cuda":  # PyTorch has no fused kernel for these
+            is_grouped_in_float32 = layer.dtype == torch.float32 and layer.kv_heads < layer.heads
+            is_unfused = is_grouped_in_float32 or layer.dtype == torch.float64
+        else:
+            is_unfused = runtime.dropout.has_other_masks
+        pair_bytes = _MASK_BYTES if "sdpa" in kernels else 0
+        if is_unfused or "eager" in kernels:
+            pair_bytes = _MASK_BYTES + _SCORE_BYTES * layer.heads
+        cost = max(cost, pair_bytes / (_FEATURE_BYTES * layer.heads * layer.dim))
+    return cost

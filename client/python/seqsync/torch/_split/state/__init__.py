@@ -1,0 +1,9 @@
+"""Gives a turn the attributes, variables and weights that its owner had at the call.
+
+The files:
+
+    reach.py            finds a model's attributes, variables and generators
+    saved.py            lends those to the other ranks, and undoes the changes of a pass
+    frozen.py           lends frozen weights that differ between the ranks
+    weight_access.py    notices writes to the weights, and uses of their gradients
+"""

@@ -1,0 +1,335 @@
+"""Finds the mutable objects that a model's code can reach.
+
+    self.strength                       # an attribute of a module, or of an object in one
+    SETTINGS["strength"]                # a global variable that a method names
+    lambda _, x, y: taken.append(y)     # the closure of a hook
+
+Each object gets a path, which is the same on all ranks. The search only decides what a turn gets
+from its owner. operands.py notices a value that it has missed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import concurrent.futures
+import dis
+import functools
+import sys
+import threading
+import types
+from collections import deque
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from seqsync import _packages
+from seqsync.torch._core.containers import SCALARS
+from seqsync.torch._internals import compat
+from seqsync.torch._models.sending import contents, objects
+from seqsync.torch._models.sending.contents import Names
+from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable
+
+_DEPTH_MAX = 4  # attributes and items between a module or a function and an object
+_SENT_ITEMS = 1 << 12  # of a container that is compared and sent
+_UNDONE_ITEMS = 1 << 16  # of one whose changes are undone
+_SENT_BYTES = 1 << 28  # of a tensor
+_WAIT_SECONDS = 600.0  # for a thread pool of the model
+
+_LIBRARIES = _packages.UNWATCHED_GLOBALS | sys.stdlib_module_names
+_OF_PYTORCH = frozenset(vars(nn.Module())) - {"training"}
+_HOOK_TABLES = sorted(
+    name
+    for name, table in vars(nn.Module()).items()
+    if isinstance(table, dict) and "hooks" in name and "state_dict" not in name
+)
+_NAMESPACES = argparse.Namespace, types.SimpleNamespace, threading.local
+_MACHINES = concurrent.futures.Executor, threading.Thread, torch.Stream, torch.cuda.Stream
+
+
+class Reach:
+    """What `module` and the `others`, such as functions among its arguments, refer to."""
+
+    def __init__(self, module: nn.Module, others: Iterable[object] = ()) -> None:
+        self.objects: dict[str, Any] = {}  # by path
+        self.scalars: dict[str, dict[Any, Any]] = {}  # by the path of their table, and their key
+        self.data: dict[tuple[str, Any], Any] = {}  # the other values that can be sent, likewise
+        self.modules: list[nn.Module] = []
+        self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
+        self._machines: list[object] = []  # objects that move weights in the background
+        self._seen: set[int] = set()
+        self._packages: set[str] = set()  # that define its modules
+        self._tables: dict[int, tuple[str, Names, set[str]]] = {}  # by the id of their owner
+        self._names: set[str] = set()  # that the code found so far reads as attributes
+        self._pending: deque[tuple[str, Any, int]] = deque()
+        self._add_sharded_weights(module)
+        self._add_modules("", module)
+        self._pending.extend((f"argument {i}", x, 0) for i, x in enumerate(others))
+        while self._pending:
+            while self._pending:
+                self._visit(*self._pending.popleft())
+            for path, table, names in list(self._tables.values()):
+                self._add_names(path, table, names | self._named_attributes(table))
+
+    def wait_for_threads(self) -> None:
+        """Waits for the work that the model has given to its thread pools."""
+        values = [x for machine in self._machines for x in vars(machine).values()]
+        values += [x for each in values for _, x in _items(each)]
+        futures = [x for x in values if isinstance(x, concurrent.futures.Future)]
+        concurrent.futures.wait(futures, _WAIT_SECONDS)
+
+    def resting_weights(self) -> dict[str, Tensor]:
+        """Returns the weights that only the model's own code would write to during a pass."""
+        if self._machines or len({p.device for p in self.weights.values()}) > 1:  # it swaps blocks
+            return {}
+        return {path: p for path, p in self.weights.items() if type(p) is nn.Parameter}
+
+    def _add_sharded_weights(self, module: nn.Module) -> None:
+        """FSDP2 puts gathered copies in their place for a while."""
+        for position, entry in enumerate(compat.fsdp_parameters(module)):
+            self.weights[f"number {position} of FSDP2"] = entry.sharded
+            self._seen.update(entry.ids, [id(entry.sharded)])
+
+    def _add_weights(self, prefix: str, module: nn.Module) -> None:
+        for name, p in compat.parameters_of(module).items():
+            if p is not None and id(p) not in self._seen and not hasattr(p, "ds_id"):  # of ZeRO-3
+                self._seen.add(id(p))
+                self.weights[f"{prefix}.{name}".lstrip(".")] = p
+
+    def _add_modules(self, prefix: str, root: nn.Module) -> None:
+        found = [
+            each for each in root.named_modules(prefix=prefix) if id(each[1]) not in self._seen
+        ]
+        self._seen.update(id(module) for _, module in found)
+        for path, module in found:
+            self.modules.append(module)
+            self._add_weights(path, module)
+            attributes = vars(module)
+            own = {
+                name: x
+                for name, x in attributes.items()
+                if name not in _OF_PYTORCH and not name.startswith("_seqsync")
+            }
+            self._add_table(path, attributes, own, 0)
+            buffers = compat.buffers_of(module)
+            self._add_table(f"{path} buffers", buffers, buffers, 0)
+            for name in _HOOK_TABLES:
+                if hooks := attributes.get(name):  # their keys differ between the ranks
+                    self.objects[f"{path}.{name}"] = hooks
+                    self._push(f"{path}.{name}", enumerate(hooks.values()), 0)
+            if id(type(module)) not in self._seen:
+                self._packages.add(_package(type(module).__module__))
+                self._add_class(type(module))
+
+    def _add_table(self, path: str, table: Any, values: dict[Any, Any], depth: int) -> None:
+        self.objects[path] = table
+        scalars = self.scalars.setdefault(path, {})
+        for position, (key, x) in enumerate(values.items()):
+            if type(key) not in SCALARS:
+                self._pending.append((f"{path}[{position}]", x, depth + 1))
+            elif type(x) in SCALARS:
+                scalars[key] = x
+            elif _can_be_sent(x):
+                self._add_data(path, key, x)
+            else:
+                self._pending.append((f"{path}.{key}", x, depth + 1))
+
+    def _add_data(self, path: str, key: object, x: object) -> None:
+        if not is_mutable(x):
+            self.scalars[path][key] = x
+            return
+        self.data[path, key] = x
+        for inner_path, inner in mutables_in(f"{path}.{key}", x):
+            if id(inner) not in self._seen:
+                self._seen.add(id(inner))
+                self.objects[inner_path] = inner
+
+    def _push(self, path: str, items: Iterable[tuple[object, Any]], depth: int) -> None:
+        self._pending.extend(
+            (f"{path}.{key}", x, depth) for key, x in items if type(x) not in SCALARS
+        )
+
+    def _visit(self, path: str, x: Any, depth: int) -> None:
+        kind: Any = type(x)
+        if id(x) in self._seen:
+            return
+        if issubclass(kind, nn.Module):
+            self._add_modules(path, x)
+            return
+        if issubclass(kind, type):
+            self._add_class(x)
+            return
+        if depth > _DEPTH_MAX or issubclass(kind, Tensor):
+            return
+        self._seen.add(id(x))
+        if objects.is_function(x):
+            self._add_function(path, x)
+        elif issubclass(kind, contents.GENERATORS):
+            self.objects[path] = x
+        elif issubclass(kind, CONTAINERS):
+            self._add_container(path, x, depth)
+        elif kind is types.ModuleType:
+            if self._is_of_script(x.__name__):
+                self._restricted(x.__name__, x)
+        elif kind is types.BuiltinMethodType:  # such as `taken.append`
+            self._pending.append((path, x.__self__, depth))
+        elif kind is threading.local or (objects.is_plain(kind) and hasattr(x, "__dict__")):
+            self._add_object(path, x, depth)
+
+    def _add_container(self, path: str, x: Any, depth: int) -> None:
+        if len(x) > _UNDONE_ITEMS:
+            return
+        if len(x) <= _SENT_ITEMS and isinstance(x, dict):
+            self._add_table(path, x, contents.read(x), depth)
+            return
+        if not isinstance(x, tuple | frozenset):
+            self.objects[path] = x
+        if len(x) <= _SENT_ITEMS and not isinstance(x, set | frozenset):
+            self._push(path, enumerate(x), depth + 1)
+
+    def _add_object(self, path: str, x: object, depth: int) -> None:
+        if any(isinstance(value, _MACHINES) for value in vars(x).values()):
+            self._machines.append(x)  # it follows what this rank has in its memory
+            return
+        if _package(type(x).__module__) in _packages.PROCESS_OBJECTS:  # such as Lightning's trainer
+            return
+        self._add_class(type(x), only_named=True)
+        if not path.startswith("function"):
+            self._add_table(path, Names(x, None), dict(vars(x)), depth)
+        elif type(x) in _NAMESPACES or self._is_of_script(type(x).__module__):
+            self._restricted(path, x)  # it may be the script's trainer, with all its data
+
+    def _add_class(self, kind: type, only_named: bool = False) -> None:
+        """Follows the methods of a class of the script. Any of a module's may run in a call."""
+        for base in kind.__mro__:
+            if id(base) in self._seen or not self._is_of_script(base.__module__):
+                continue
+            self._seen.add(id(base))
+            names = self._restricted(f"{base.__module__}.{base.__qualname__}", base)
+            if not only_named:
+                names.update(name for name, x in vars(base).items() if _method_of(x))
+
+    def _add_function(self, path: str, function: Any) -> None:
+        path = path if path.startswith("function") else f"function {path}"
+        if isinstance(function, functools.partial):
+            bound = function.func, *function.args, *function.keywords.values()
+            self._push(path, enumerate(bound), 0)
+            return
+        if isinstance(function, types.MethodType):
+            self._push(path, enumerate((function.__self__, function.__func__)), 0)
+            return
+        home = str(function.__globals__.get("__name__"))
+        if home.startswith(("torch.distributed", "deepspeed.")):
+            return
+        variables, attributes = _names_in(function.__code__)
+        cells = list(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+        if not self._is_of_script(home):  # a decorator leads to the script's function
+            values = (x for _, cell in cells for x in contents.read(cell).values())
+            self._push(path, enumerate(filter(callable, values)), 0)
+            return
+        self._names |= attributes
+        if variables and vars(sys.modules.get(home, sys)) is function.__globals__:
+            self._restricted(home, sys.modules[home]).update(variables)
+        self._push(path, enumerate(function.__defaults__ or ()), 0)
+        for name, cell in cells:
+            if id(cell) not in self._seen and name != "__class__":
+                self._seen.add(id(cell))
+                self._add_table(f"{path}.{name}", cell, contents.read(cell), 0)
+
+    def _is_of_script(self, module_name: str) -> bool:
+        """An installed package counts as the script's if it defines a module of the model."""
+        package = _package(module_name)
+        if package in _LIBRARIES and package != "__main__":
+            return False
+        file = str(getattr(sys.modules.get(module_name), "__file__", ""))
+        return package in self._packages or "-packages" not in file
+
+    def _restricted(self, path: str, owner: object) -> set[str]:
+        """Adds a table with only those attributes of `owner` that the code names."""
+        if id(owner) not in self._tables:
+            path = path if path.startswith("function") else f"function {path}"
+            while path in self.objects:  # two classes may have one name
+                path += "'"
+            table = Names(owner, [])
+            self.objects[path] = table
+            self._tables[id(owner)] = path, table, set()
+        return self._tables[id(owner)][2]
+
+    def _named_attributes(self, table: Names) -> set[str]:
+        """In `self.data`, the name does not stand for a global variable of the same file."""
+        is_only_home = (
+            isinstance(table.owner, types.ModuleType) and id(table.owner) not in self._seen
+        )
+        return set() if is_only_home else self._names & vars(table.owner).keys()
+
+    def _add_names(self, path: str, table: Names, names: set[str]) -> None:
+        known = list(table.names or ())
+        new = sorted(name for name in names.difference(known) if name != "__dict__")
+        table.names = known + new
+        values = Names(table.owner, new).read()
+        methods = {name: _method_of(x) or x for name, x in values.items()}
+        self._add_table(path, table, methods, 0)
+
+
+def mutables_in(path: str, x: Any, depth: int = 0) -> Iterator[tuple[str, Any]]:
+    """Yields `x` and the objects inside it, if they can change. A copy of `x` has equal paths."""
+    if type(x) in SCALARS or depth > _DEPTH_MAX or callable(x):
+        return
+    if isinstance(x, contents.OPAQUE):
+        yield path, x
+        return
+    if not isinstance(x, CONTAINERS):
+        if not (objects.is_plain(type(x)) and hasattr(x, "__dict__")):  # type: ignore[arg-type]
+            return
+        x = vars(x)
+    if not isinstance(x, tuple | frozenset):
+        yield path, x
+    for position, item in _items(x):
+        yield from mutables_in(f"{path}[{position}]", item, depth + 1)
+
+
+def _items(x: object) -> Iterable[tuple[int, Any]]:
+    if isinstance(x, dict):
+        return enumerate(dict.values(x))
+    return enumerate(x) if isinstance(x, list | tuple | deque) else ()
+
+
+def _can_be_sent(x: Any) -> bool:
+    if isinstance(x, Tensor | np.ndarray):
+        return is_data(x) and x.nbytes <= _SENT_BYTES
+    if isinstance(x, CONTAINERS):
+        return len(x) <= _SENT_ITEMS and is_data(x)
+    return not callable(x) and is_data(x)
+
+
+def _method_of(x: Any) -> Any:
+    """Returns the function of a method or a property, or None."""
+    if isinstance(x, staticmethod | classmethod):
+        return x.__func__
+    if isinstance(x, property):
+        return x.fget
+    return x if isinstance(x, types.FunctionType) else None
+
+
+def _package(module_name: str) -> str:
+    return module_name.partition(".")[0]
+
+
+@functools.lru_cache(maxsize=8192)
+def _names_in(code: types.CodeType) -> tuple[frozenset[str], frozenset[str]]:
+    """Returns the global variables and the attributes that `code` names."""
+    variables = set()
+    attributes = set()
+    for instruction in dis.get_instructions(code):
+        if instruction.opname.endswith("_GLOBAL"):
+            variables.add(instruction.argval)
+        elif instruction.opname.endswith(("_ATTR", "_METHOD")):
+            attributes.add(instruction.argval)
+    for inner in code.co_consts:
+        if isinstance(inner, types.CodeType):
+            inner_variables, inner_attributes = _names_in(inner)
+            variables |= inner_variables
+            attributes |= inner_attributes
+    return frozenset(variables), frozenset(attributes)

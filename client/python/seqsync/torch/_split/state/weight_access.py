@@ -1,0 +1,190 @@
+"""Notices who uses `.data` and `.grad` of a weight, since PyTorch counts no write through them.
+
+    loss = model(batch)
+    ema.copy_to(model.parameters())     # the later turns need the weights of the call
+    p.grad.data.zero_()                 # would clear the gradients of the earlier turns
+
+The notice comes before the write, so a rank can still let the others go.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import sys
+import threading
+import weakref
+from collections.abc import Iterable, Iterator, Mapping
+
+from torch import Tensor, nn
+
+from seqsync import _patches
+from seqsync.errors import UnsupportedError
+from seqsync.torch._core.consistency import differences
+from seqsync.torch._internals import compat
+from seqsync.torch._models.turns import collectives
+from seqsync.torch._sharded.call import source_line
+from seqsync.torch._split.turns import holding
+
+
+def watch(weights: Iterable[Tensor]) -> None:
+    for kind in set(map(type, weights)) - {Tensor}:
+        _watch_class(nn.Parameter if nn.Parameter in kind.__mro__ else kind)
+
+
+@functools.cache
+def _watch_class(kind: type) -> None:
+    _patches.weight_attribute(kind, "data", _on_data)
+    _patches.weight_attribute(kind, "grad", _on_grad)
+
+
+def _is_from_script(trusts_frameworks: bool = True) -> bool:
+    """Its caller has been called by the property, and that by the line in question."""
+    module_name = str(sys._getframe(3).f_globals.get("__name__"))
+    if trusts_frameworks and module_name.startswith(collectives.OF_FRAMEWORKS):
+        return False
+    return not module_name.startswith(("seqsync.", *compat.COMPILER_MODULES))
+
+
+# Gradients
+
+
+class GradientUse:
+    """Has the `line` that first uses `.grad` of one of these weights, from now on."""
+
+    def __init__(self, weights: Iterable[Tensor]) -> None:
+        self.ids = set(map(id, weights))
+        self.line: str | None = None
+        _unused_gradients.add(self)
+
+
+_unused_gradients: weakref.WeakSet[GradientUse] = weakref.WeakSet()
+
+
+def _on_grad(p: Tensor, _: object, is_assigned: bool) -> None:
+    if not _unused_gradients or holding.calls.is_busy or compat.in_backward():
+        return
+    for use in list(_unused_gradients):
+        if id(p) in use.ids and _is_from_script(trusts_frameworks=not is_assigned):
+            use.line = source_line()
+            _unused_gradients.discard(use)
+
+
+# Values, between a call and its later passes
+
+
+class WeightsAtCall:
+    """Tells whether the weights, by name, still have the values that a call has had."""
+
+    def __init__(self, weights: Mapping[str, Tensor]) -> None:
+        self._weights = weights
+        self._names = {id(p): name for name, p in weights.items()}
+        self._writes: dict[str, int] = {}
+        self._digests: dict[str, int] = {}  # before a use of `.data`
+        self._uses: dict[tuple[str, str], Tensor | None] = {}  # what each line has got of it
+
+    def keep_only(self, used: set[int]) -> set[int]:
+        """Forgets the frozen weights whose ids are not `used`, and returns their ids."""
+        weights = (self._weights[name] for name in self._names.values())
+        unused = {id(p) for p in weights if type(p) is nn.Parameter and not p.requires_grad} - used
+        self._names = {key: name for key, name in self._names.items() if key not in unused}
+        return unused
+
+    def begin(self, excluded: Iterable[str]) -> None:
+        """The call returns to the script. Its passes restore the `excluded` weights themselves."""
+        for name in self._weights.keys() & excluded:
+            self._names.pop(id(self._weights[name]), None)
+        self._writes = {
+            name: compat.write_count(self._weights[name]) for name in self._names.values()
+        }
+        _waiting_weights.add(self)
+
+    def note_use(self, p: Tensor, data: Tensor, is_assigned: bool) -> None:
+        """Lets the other ranks go before a line that may write to `p`, if that is one of them."""
+        name = self._names.get(id(p))
+        if name is None:
+            return
+        line = source_line()
+        has_written = True if is_assigned else _has_written.get(line)
+        if has_written is not False:
+            if name not in self._digests:
+                self._digests[name] = _digest(p)
+            holding.release("a write to a weight" if has_written else None)
+        # Last, since the passes of a release would take the line for one that only reads.
+        self._uses[name, line] = None if is_assigned else data
+
+    def check(self, call_line: str) -> None:
+        lines = {}
+        for (name, line), data in self._uses.items():
+            is_written = data is None or compat.write_count(data) > 0
+            _has_written[line] = is_written or _has_written.get(line, False)
+            if is_written:
+                lines[name] = f" at {line}"
+        for name, writes in self._writes.items():
+            p = self._weights[name]
+            is_undone = name not in lines or _digest(p) == self._digests.get(name)
+            if compat.write_count(p) != writes or not is_undone:
+                raise UnsupportedError(
+                    f"the script has changed the weight {name}{lines.get(name, '')}, after the "
+                    f"call at {call_line}, and a turn of that call still needs it; change it "
+                    "before the call or after backward()"
+                )
+
+
+_has_written: dict[str, bool] = {}  # by a line that uses `.data`; an average only reads it
+_waiting_weights: weakref.WeakSet[WeightsAtCall] = weakref.WeakSet()
+
+
+def _digest(p: Tensor) -> int:
+    return differences.digests(differences.parts_by_name({"": p}), in_full=[""])[""]
+
+
+# Values, during a pass
+
+
+@dataclasses.dataclass
+class DataWrites:
+    """What the thread of a pass has done with `.data`. Each is by the id of a weight."""
+
+    thread: int
+    aliases: dict[int, list[Tensor]] = dataclasses.field(default_factory=dict)
+    assigned: set[int] = dataclasses.field(default_factory=set)
+    moved: set[int] = dataclasses.field(default_factory=set)  # its memory may hold another now
+
+    def has_written(self, p: Tensor) -> bool:
+        is_written = any(map(compat.write_count, self.aliases.get(id(p), ())))
+        return (is_written or id(p) in self.assigned) and id(p) not in self.moved
+
+    def note(self, p: Tensor, data: Tensor, is_assigned: bool) -> None:
+        if not is_assigned:
+            self.aliases.setdefault(id(p), []).append(data)
+        elif (p.device, p.dtype, p.shape) != (data.device, data.dtype, data.shape):
+            self.moved.add(id(p))
+            self.aliases.pop(id(p), None)
+        elif type(data) is not Tensor or not p.is_set_to(data):
+            self.assigned.add(id(p))
+
+
+_passes: list[tuple[set[int], DataWrites]] = []  # the running one, and the weights that it follows
+
+
+@contextlib.contextmanager
+def following(weights: Iterable[Tensor]) -> Iterator[DataWrites]:
+    writes = DataWrites(threading.get_ident())
+    _passes.append((set(map(id, weights)), writes))
+    try:
+        yield writes
+    finally:
+        _passes.pop()
+
+
+def _on_data(p: Tensor, data: Tensor, is_assigned: bool) -> None:
+    if _passes:
+        ids, writes = _passes[-1]
+        if id(p) in ids and writes.thread == threading.get_ident() and _is_from_script():
+            writes.note(p, data, is_assigned)
+    elif _waiting_weights and not (holding.calls.is_busy or compat.in_backward()):
+        if holding.is_on_script_thread() and _is_from_script():
+            for each in list(_waiting_weights):
+                each.note_use(p, data, is_assigned)

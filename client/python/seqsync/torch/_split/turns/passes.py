@@ -1,0 +1,401 @@
+"""Runs the forward and the backward pass of one turn inside a model's call.
+
+    forward     the owner sends its arguments, state and random streams, and gets the results
+    backward    it sends the gradients of those, and gets the gradients of its arguments
+
+In between, this is an ordinary split call, whose graph is apart from that of any script.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from seqsync._patches import patched
+from seqsync.errors import UnsupportedError
+from seqsync.torch._core import streams
+from seqsync.torch._core.runtime import History
+from seqsync.torch._internals import compat
+from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.sending import contents, own_device
+from seqsync.torch._models.sending.packing import Packed, broadcast, pack
+from seqsync.torch._models.turns.adapter import Turn, naming_owner, process
+from seqsync.torch._sharded import operand_log
+from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.operand_log import OperandLog
+from seqsync.torch._split.backward import gradients, local_gradients
+from seqsync.torch._split.backward.gradients import Grads, Outputs
+from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.outputs.results import Results
+from seqsync.torch._split.short.tokens import sizes_of
+from seqsync.torch._split.state.saved import Edits, View
+from seqsync.torch._split.turns.operands import Operands
+from seqsync.torch._split.turns.request import Derivative, Request, containers_in
+from seqsync.torch._split.turns.threads import default_dtype
+
+
+class Graph(NamedTuple):
+    """What the backward pass needs of the forward pass."""
+
+    leaves: list[Tensor]  # the arguments and attributes that need a gradient
+    outputs: Outputs
+    only_on_owner: list[bool]  # for each of those
+    state: View
+
+
+class ForwardResult(NamedTuple):
+    """What the owner's script gets of its forward pass."""
+
+    results: Results
+    tensors: list[Tensor]  # those of the results, as leaves
+    state: View
+    streams: list[Any]
+
+
+class Passes:
+    """The turn of `owner`. All methods are collective."""
+
+    is_split = True
+
+    def __init__(
+        self, model: WatchedModel, request: Request, owner: int, sums_on_owner: bool
+    ) -> None:
+        self._model = model
+        self._sums_on_owner = sums_on_owner  # see local_gradients.py
+        self._request = request
+        self._runtime = request.runtime
+        self._group = request.runtime.group
+        self.owner = owner
+        self.is_own = owner == self._group.rank
+        self._graph: Graph | None = None
+        self._history: History | None = None  # before the first forward pass
+        self._first: Operands | None = None  # of that pass
+        self._unchecked: Operands | None = None
+
+    @contextlib.contextmanager
+    def _running(self) -> Iterator[None]:
+        request = self._request
+        self._put_weights_in_place()
+        running.call_line = self._model.line
+        turn = Turn(lambda _: contextlib.nullcontext(), request.module, self.is_split)
+        with patched(process, "turn", turn), request.trainable_as_at_call(), compat.outside_ddp():
+            with (
+                patched(self._runtime.weights, "unused", request.unused),
+                naming_owner(self._runtime.group, self.owner),
+            ):
+                yield
+
+    def _put_weights_in_place(self) -> None:
+        self._request.frozen.borrow(self.owner)
+
+    # The forward pass
+
+    def forward(
+        self, surroundings: Callable[[Callable[[], Any]], Any] | None = None
+    ) -> ForwardResult | None:
+        """Runs or repeats it. Only the owner needs the result."""
+        self._request.state.weights.check(self._model.line)
+        run = surroundings or self._request.surroundings.run
+        with self._as_at_first(), self._running():
+            outcome: ForwardResult = run(self._forward)
+        return outcome
+
+    def _as_at_first(self) -> contextlib.AbstractContextManager[object]:
+        """The placement of the tokens, and so the masks of dropout, depend on earlier steps."""
+        present = self._runtime.history
+        stack = contextlib.ExitStack()
+        if self._history is None:
+            self._history = present
+            return stack
+        self._model.has_repeated = True
+        self._runtime.history = self._history._replace(layers=self._history.layers.copy())
+        stack.callback(setattr, self._runtime, "history", present)
+        return stack
+
+    def _receive(self) -> list[Packed]:
+        return self._request.receive(self.owner)
+
+    def _call(self, inputs: Inputs, pickled_bytes: int) -> object:
+        """Runs the model, and notes how many tokens such inputs have."""
+        request = self._request
+        adapter = self._model.adapter
+        assert adapter
+        sizes = sizes_of(inputs, pickled_bytes)
+        earlier = weakref.ref(adapter.latest) if adapter.latest else lambda: None
+        with (
+            patched(running, "needs_padding", request.needs_padding),
+            patched(running, "has_owner", True),
+            patched(self._runtime.weights, "are_compared", request.has_compared_weights),
+        ):
+            value = request.method(inputs)
+        call = adapter.latest
+        if call is None or call is earlier():
+            return value
+        request.has_compared_weights = not request.frozen.differ
+        if request.limits:
+            request.limits.add(sizes, call, request.position, not request.needs_padding)
+        return value
+
+    def _forward(self) -> ForwardResult:
+        request = self._request
+        device = request.stream_device
+        parts = self._receive()
+        leaves = [x for part in parts for x in part.tensors if x.requires_grad]
+        # A split call marks the autograd node of each input, and a model may write to an input.
+        arguments, state, *derivatives = map(_with_own_nodes, parts)
+        inputs = {k: own_device.restored(x, device) for k, x in arguments.unpack().items()}
+        random_states, lent = state.unpack()
+        view, copies = request.state.view_of(lent, self.is_own, device)
+        watch = _Copies(copies | containers_in(inputs), arguments.tensors)
+
+        log = OperandLog()
+        with request.state.installed(view) as (end, edits), patched(operand_log.active, "log", log):
+            streams.set_states(device, random_states)
+            value = self._call(inputs, len(arguments.data))
+            random_states = streams.get_states(device)
+        drops_cache = hasattr(request.module, "config") and not _asks_for_cache(inputs)
+        edits |= watch.edits()
+        owner = None if derivatives else self.owner
+        results = Results(self._group, value, edits, watch.written(), drops_cache, owner)
+        del value
+        for derivative in derivatives:
+            with request.state.installed(end):
+                results = self._differentiate(results.tensors, leaves, derivative.unpack())
+
+        tensors, results.tensors = results.tensors, []
+        common = [x for i, x in enumerate(tensors) if i not in results.only_on_owner]
+        log.add_outputs(type(request.module).__name__, common, self._model.line)
+        # A whole pass logs no operators, so its owner goes by the turns.
+        if (self.is_own or request.runs_whole) and self._first is None:
+            self._note_unused_weights(log)
+        self._model.has_tensor_hooks |= log.has_tensor_hooks
+        self._unchecked = Operands(log, device)
+        used = [i for i, x in enumerate(tensors) if x.requires_grad]
+        only_on_owner = [i in results.only_on_owner for i in used]
+        self._graph = Graph(leaves, Outputs([tensors[i] for i in used]), only_on_owner, end)
+        del common
+        if self.is_own and self._first is None:
+            self._unlink_unused(leaves)
+        tensors = [x.detach().requires_grad_(x.requires_grad) for x in tensors if self.is_own]
+        return ForwardResult(results, tensors, end, random_states)
+
+    def _note_unused_weights(self, log: OperandLog) -> None:
+        """The script may update an average of the weights that the model holds beside them.
+
+        If such a weight has gone into a plain tensor instead, operands.py compares that.
+        """
+        request = self._request
+        call = self._model.adapter and self._model.adapter.latest
+        if call and log.weights and not call.graphs:  # a compiled graph logs nothing
+            request.unused |= request.state.weights.keep_only(log.weights)
+
+    def _differentiate(
+        self, tensors: list[Tensor], leaves: list[Tensor], derivative: Derivative
+    ) -> Results:
+        outputs = [x for x in tensors if x.requires_grad]
+        used = [pair for pair in zip(outputs, derivative.grads, strict=True) if pair[1] is not None]
+        weights = self._model.weights()
+        wanted = [*leaves[: derivative.inputs], *(weights[i] for i in derivative.weights)]
+        with torch.autocast(self._request.stream_device.type, enabled=False):
+            found = torch.autograd.grad(
+                [x for x, _ in used],
+                wanted,
+                [grad for _, grad in used],
+                create_graph=derivative.create_graph,
+                allow_unused=True,
+            )
+        means = [None if x is None else self._group.mean(x) for x in found]
+        return Results(self._group, means, {}, {})
+
+    def _unlink_unused(self, leaves: list[Tensor]) -> None:
+        """An attribute is usually left from an earlier step, whose graph has been freed."""
+        request = self._request
+        if request.is_derivative or len(leaves) == request.differentiable_arguments:
+            return
+        assert self._graph
+        nodes = gradients.nodes_of(self._graph.outputs.handles)
+        used = set(map(id, gradients.leaves_of(nodes).values()))
+        for i in range(request.differentiable_arguments, len(leaves)):
+            if id(leaves[i]) not in used:
+                request.differentiable[i] = None
+
+    def _check(self) -> None:
+        """It follows the launches of the backward pass, so that no GPU runs out of work."""
+        operands, self._unchecked = self._unchecked, None
+        if operands:
+            operands.check(self._group, self._first)
+            self._first = self._first or operands
+
+    def drop_graph(self, runs_backward: bool = False, is_checked: bool = True) -> None:
+        """Frees the activations. A model that swaps its blocks needs a backward pass for that."""
+        graph, self._graph = self._graph, None
+        if graph is None:
+            return
+        has_hooks = any(map(_has_backward_hooks, self._request.modules))
+        has_hooks |= self._model.has_tensor_hooks
+        runs_backward |= any(flag for (flag,) in self._group.numbers(has_hooks))
+        if runs_backward and graph.outputs.handles and not self._model.communicates:
+            with (
+                self._in_backward(),
+                self._request.state.installed(graph.state),
+                gradients.at_leaves(lambda leaf, grad: None),
+                compat.without_accumulation_hooks(self._model.weights()),
+            ):
+                graph.outputs.loss(graph.outputs.zeros()).backward()
+        if is_checked:
+            self._check()
+
+    # The backward pass
+
+    @contextlib.contextmanager
+    def _in_backward(self, dtype: torch.dtype | None = None) -> Iterator[None]:
+        surroundings = self._request.surroundings
+        with self._running(), surroundings.kernels(), default_dtype(dtype or surroundings.dtype):
+            yield
+
+    def backward(
+        self, grads: Grads, only: list[int] | None, random_states: list[Any], is_last: bool
+    ) -> tuple[Grads, list[Any]]:
+        """Returns the gradients of the leaves, and the owner's random streams afterwards.
+
+        The owner's arguments count, except for `is_last`. `only` has the positions of the weights
+        that get a gradient, if the script has named them.
+        """
+        if self._graph is None:
+            self.forward()
+        graph, self._graph = self._graph, None
+        assert graph
+        request = self._request
+        device = request.stream_device
+        grads, (only, random_states, dtype) = self._share(
+            grads, graph, (only, random_states, torch.get_default_dtype())
+        )
+        loss = graph.outputs.loss(self._scaled(grads, graph))
+        del grads
+
+        # The owner's backward pass changes its buffers and attributes as in the plain run.
+        installed = request.state.installed(graph.state, with_opaque=not self.is_own)
+        with self._in_backward(dtype), self._keeping_gradients():
+            with installed as (_, edits), gradients.at_leaves(self._divider(graph.leaves)):
+                streams.set_states(device, random_states)
+                self._run_backward(loss, graph.leaves, only, is_last)
+                random_states = streams.get_states(device)
+            results = Results(self._group, None, edits, {})
+        if self.is_own:
+            self.apply(results.unpack(results.tensors)[1])
+        self._check()
+        return self._sum_of_gradients(graph.leaves), random_states
+
+    def _share(self, grads: Grads, graph: Graph, rest: object) -> tuple[Grads, Any]:
+        """Returns the owner's `grads` and `rest`. It keeps those of outputs that only it has."""
+        sent = None
+        if self.is_own:
+            pairs = zip(grads, graph.only_on_owner, strict=True)
+            shared = [True if is_kept and x is not None else x for x, is_kept in pairs]
+            sent = pack((shared, rest), "a gradient", to_send=True)
+        received = broadcast(self._group, self.owner, sent, self._request.stream_device)
+        shared, rest = received.unpack()
+        for i in (i for i, x in enumerate(shared) if x is True):
+            shared[i] = grads[i] if self.is_own else graph.outputs.zero(i)
+        return shared, rest
+
+    def _keeping_gradients(self) -> contextlib.AbstractContextManager[None]:
+        if not self._sums_on_owner:
+            return contextlib.nullcontext()
+        return local_gradients.summed_on_owner(self._group, self.is_own, self._model.weights)
+
+    def _scaled(self, grads: Grads, graph: Graph) -> Grads:
+        """A shard has several times its gradient, which must not overflow float16."""
+        if all(grad is None for grad in grads):
+            grads = graph.outputs.zeros()
+        if not self._request.has_float16:
+            return grads
+        return [None if grad is None else grad / self._group.size for grad in grads]
+
+    def _divider(self, leaves: list[Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
+        is_divided = self._request.has_float16
+        own = set(map(id, leaves))
+
+        def divide(leaf: Tensor, grad: Tensor) -> Tensor:
+            if id(leaf) not in own:
+                self._model.add_weight(leaf)
+            return grad if is_divided else grad / self._group.size
+
+        return divide
+
+    def _run_backward(
+        self, loss: Tensor, leaves: list[Tensor], only: list[int] | None, is_last: bool
+    ) -> None:
+        if only is None:
+            reducer = self._model.reducer
+            is_last &= not self._sums_on_owner
+            if is_last:  # a rank that waits for the average would not join the turn's collectives
+                is_last = all(flag for (flag,) in self._group.numbers(reducer.can_end_in(loss)))
+            reducer.backward(loss, is_last)
+            return
+        weights = self._model.weights()
+        torch.autograd.backward(loss, inputs=[*leaves, *(weights[i] for i in only)])
+
+    def _sum_of_gradients(self, leaves: list[Tensor]) -> Grads:
+        if not leaves:
+            return []
+        group = self._group
+        by_rank = group.numbers(*(x.grad is not None for x in leaves))
+        sums: list[Tensor | None] = []
+        for x, *has_grad in zip(leaves, *by_rank, strict=True):
+            own = x.grad if x.grad is not None else x.new_zeros(()).expand(x.shape)
+            sums.append(group.mean(own.detach()) * group.size if any(has_grad) else None)
+        pairs = zip(sums, self._request.differentiable, strict=True) if self.is_own else ()
+        if any(grad is not None and x is None for grad, x in pairs):
+            raise UnsupportedError(
+                "inside a reentrant checkpoint, the model uses a tensor that needs a gradient and "
+                "that the script has put into an attribute or a variable; pass it as an argument"
+            )
+        return sums
+
+    def apply(self, edits: Edits) -> None:
+        """Makes the changes of the owner's pass to the objects of its script."""
+        request = self._request
+        for path, edit in edits.items():
+            target = request.argument_containers.get(path, request.state.objects.get(path))
+            if target is not None:
+                contents.apply(target, edit)
+
+
+class _Copies:
+    """Tells what a pass has done to the containers and tensors that it has received."""
+
+    def __init__(self, containers: dict[str, Any], tensors: Sequence[Tensor]) -> None:
+        self._containers = containers
+        self._contents = {path: contents.read(x) for path, x in containers.items()}
+        self._tensors = tensors
+        self._writes = list(map(compat.write_count, tensors))
+
+    def edits(self) -> Edits:
+        return {
+            path: contents.edit_between(self._contents[path], contents.read(x))
+            for path, x in self._containers.items()
+            if not contents.holds(x, self._contents[path])
+        }
+
+    def written(self) -> dict[int, Tensor]:
+        tensors = enumerate(self._tensors)
+        return {i: x for i, x in tensors if compat.write_count(x) != self._writes[i]}
+
+
+def _with_own_nodes(part: Packed) -> Packed:
+    return part._replace(tensors=[x.clone() if x.requires_grad else x for x in part.tensors])
+
+
+def _asks_for_cache(inputs: Inputs) -> bool:
+    return bool(inputs.get("use_cache")) or inputs.get("past_key_values") is not None
+
+
+def _has_backward_hooks(module: torch.nn.Module) -> bool:
+    tables = compat.hook_tables(module)
+    return bool(tables["backward"] or tables["backward_pre"])

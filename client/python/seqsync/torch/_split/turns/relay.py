@@ -1,0 +1,353 @@
+"""Orders the turns inside a call, which the script sees as one node of its graph.
+
+In a *relay*, a rank serves the earlier turns inside its call, and the later ones inside
+`backward()`. It returns with its own result, and the others wait until it brings the gradients:
+
+    rank 0:  | forward A | its loss | backward A | forward B |   waits  | backward B |
+    rank 1:  | forward A |   waits  | backward A | forward B | its loss | backward B |
+
+That fails if the script needs the other ranks in between (holding.py). Then all forward passes run
+at once, and only the last graph is kept. The backward pass repeats the others, in a *replay*:
+
+    both:    | forward B | forward A | its loss | backward A | forward B | backward B |
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+import weakref
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from seqsync._patches import patched
+from seqsync.errors import UnsupportedError
+from seqsync.torch._core import streams
+from seqsync.torch._internals import compat
+from seqsync.torch._split.backward.gradients import Between, EarlyGradients, Grads
+from seqsync.torch._split.calls.watched import Meeting, WatchedModel
+from seqsync.torch._split.outputs import logits
+from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
+from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.turns import heap, holding, threads
+from seqsync.torch._split.turns.passes import ForwardResult, Passes
+from seqsync.torch._split.turns.request import Derivative, Request
+from seqsync.torch._split.turns.whole_passes import WholePasses
+
+alive: weakref.WeakSet[CallInTurns] = weakref.WeakSet()  # those that a graph refers to
+
+
+class NeedsAllBatches(Exception):  # noqa: N818
+    """The first turn has run a collective or a log of the script, so the call must run whole."""
+
+
+class Wish(NamedTuple):
+    """What the script's running backward pass wants of a call."""
+
+    accumulates: bool  # or else it is `torch.autograd.grad`
+    weights: dict[int, Tensor] | None  # by position, if the script has named those that it wants
+    creates_graph: bool
+    retains_graph: bool
+    unfinished: set[CallInTurns]  # the model's calls in this pass
+    found: dict[int, Tensor]  # the gradients that `torch.autograd.grad` returns, by a weight's id
+
+
+class CallInTurns:
+    """The calls that the ranks of a group make at one line. Its public methods are collective.
+
+    Args:
+        model: The called model.
+        request: This rank's call.
+        plan: Has the order of the turns.
+        number: Equal on all ranks.
+        is_relayed: Whether to try a relay.
+        sums_on_owner: Whether each rank is to get the gradients of its own batch.
+    """
+
+    def __init__(
+        self,
+        model: WatchedModel,
+        request: Request,
+        plan: TurnPlan,
+        number: int,
+        is_relayed: bool,
+        sums_on_owner: bool,
+    ) -> None:
+        self.model = model
+        self.sums_on_owner = sums_on_owner
+        self.inner_outputs = InnerOutputs()
+        self.is_of_wrapper = False  # the script has called DeepSpeed's engine, and not a part of it
+        self.anchor = torch.empty(0, device=request.device, requires_grad=True)
+        self.wish: Wish | None = None
+        self._request = request
+        self._number = number
+        self._is_relayed = is_relayed and request.has_gradients
+        self.plan = plan
+        self._turns = [Passes(model, request, owner, sums_on_owner) for owner in plan.owners]
+        if plan.whole:
+            self._turns.append(WholePasses(model, request, plan))
+        self._unstarted = self._turns.copy()
+        self._due: list[Passes] = []  # for a backward pass, the next one last
+        self._outcome: ForwardResult | None = None
+        self._early = EarlyGradients(model.weights)
+        self._between = Between.NOTHING
+        self._own_streams: list[Any] = []  # the script's, while turns run
+        self._input_grads: Grads = []
+
+    @contextlib.contextmanager
+    def _computing(self) -> Iterator[None]:
+        """Surrounds the turns that interrupt this rank's script."""
+        request = self._request
+        self._own_streams = streams.get_states(request.stream_device)
+        try:
+            with patched(holding.calls, "is_busy", True):
+                yield
+        except NeedsAllBatches:
+            raise
+        except BaseException as error:
+            request.runtime.jobs.abort(error)  # or the other ranks would wait for this one
+            self._is_relayed = False
+            self._unstarted = []
+            self._due = []
+            raise
+        finally:
+            request.frozen.give_back()
+            streams.set_states(request.stream_device, self._own_streams)
+
+    def _on_worker(self, function: Any, *args: object) -> Any:
+        return threads.on_worker(self._request.stream_device, functools.partial(function, *args))
+
+    # The script's call
+
+    def run(self) -> Any:
+        """Returns the result of this rank's call."""
+        with self._computing():
+            if self._is_relayed:
+                self._advance()
+            while self._is_relayed and not self._due[-1].is_own and self._vote():
+                self._on_worker(self._serve, [], None, False)
+                self._advance()
+            self._finish_forward_passes()
+            if not self._request.has_gradients:
+                self._due.pop().drop_graph()
+        value, is_differentiable = self._give_to_script()
+        if not self._request.has_gradients:
+            return value
+        self._early.before_return()
+        self.model.reducer.before_return()
+        self.model.holds.begin()
+        holding.calls.waiting.add(self)
+        holding.calls.thread = threading.get_ident()
+        if self._is_relayed:
+            holding.calls.held = self
+        if not is_differentiable:
+            holding.release()
+        return value
+
+    def _advance(self) -> None:
+        """Runs the next forward pass. A replay takes them backwards, to keep the first graph."""
+        if self._due:
+            self._on_worker(self._due[-1].drop_graph)
+            heap.trim(self._request.device)
+        is_first = len(self._unstarted) == len(self._turns)
+        turn = self._unstarted.pop(0 if self._is_relayed else -1)
+        self._due.append(turn)
+        holding.calls.obstacle = None
+        is_timed = turn.is_own and turn.is_split
+        with self.model.holds.timing_forward() if is_timed else contextlib.nullcontext():
+            outcome = turn.forward()
+        if obstacle := holding.calls.obstacle:
+            self._give_up(obstacle, is_first)
+        if turn.is_own:
+            self._outcome = outcome
+
+    def _give_up(self, text: str, is_first: bool) -> None:
+        if not is_first or self._request.is_derivative:
+            raise holding.too_late(text)
+        self._on_worker(functools.partial(self._due.pop().drop_graph, is_checked=False))
+        raise NeedsAllBatches(text)
+
+    def _finish_forward_passes(self) -> None:
+        while self._unstarted and not self._is_relayed:
+            self._advance()
+
+    def _give_to_script(self) -> tuple[Any, bool]:
+        request = self._request
+        outcome, self._outcome = self._outcome, None
+        assert outcome
+        with torch.set_grad_enabled(request.has_gradients):
+            apply = compat.raw_apply(_Node)
+            tensors = apply(self, outcome.tensors, self.anchor, *request.differentiable)
+        value, edits, written = outcome.results.unpack(tensors)
+        if not request.is_derivative:
+            self.inner_outputs = outcome.results.inner
+            streams.set_states(request.stream_device, outcome.streams)
+            request.state.keep(outcome.state)
+            self._own_turn.apply(edits)
+            for position, x in written.items():
+                request.argument_tensors[position].copy_(x)
+            request.forget_script()
+            self.model.changing[request.module] = request.state.changing()
+        if request.has_gradients:
+            alive.add(self)
+        return value, any(x.requires_grad for x in tensors)
+
+    @property
+    def _own_turn(self) -> Passes:
+        return next(turn for turn in self._turns if turn.is_own)
+
+    # Between the call and the backward pass
+
+    def _vote(self, releases: bool = False, between: Between = Between.NOTHING) -> bool:
+        """Waits for the owners of the running turns. Returns whether all bring gradients."""
+        answers = self.model.meet(Meeting.HOLDER, self._number, releases, between)
+        if any(releases for releases, *_ in answers):
+            self._is_relayed = False
+            self._finish_forward_passes()
+        elif self._own_turn in self._unstarted:
+            self._early.before_early_turn(Between(max(between for _, between, *_ in answers)))
+        return self._is_relayed
+
+    def release(self, cause: str | None) -> None:
+        """Turns a relay into a replay, since this rank's script needs the others."""
+        if cause:
+            self.model.note_wait(cause)
+        if self._is_relayed:
+            with self._computing():
+                self._on_worker(self._vote, True)
+
+    # The script's backward pass
+
+    def before_backward(self) -> None:
+        """Precedes the first node of a pass that will accumulate gradients through this call."""
+        if self not in holding.calls.waiting and self._early.expected is None:
+            return
+        self._between = self._early.before_backward()
+        if self._early.has_lost_some(self._between):
+            with self._computing():
+                raise UnsupportedError(
+                    f"some ranks clear or use the gradients between the call at {self.model.line} "
+                    "and backward(), and others do not; do that on all ranks, or before the call"
+                )
+        self._early.expected = None
+        if self._between is Between.CHANGES:
+            holding.forget(self)
+            self.release(f"a use of the gradients after the call at {self.model.line}")
+
+    def backward(self, grads: Grads) -> Grads:
+        """Serves all remaining turns, and returns the gradients of this rank's inputs."""
+        wish = self.wish
+        if wish is None:
+            raise UnsupportedError(
+                f"the backward pass of the call at {self.model.line} runs inside another; call "
+                "backward() from the script itself"
+            )
+        grads = [None if grad is None else logits.computed(grad) for grad in grads]
+        if not wish.accumulates:
+            return self._differentiate(grads, wish)
+        self.model.holds.end()
+        is_held = holding.calls.held is self
+        holding.forget(self)
+        if not is_held and holding.calls.held:
+            holding.release("the backward pass of another call")
+        wish.unfinished.discard(self)
+        if self.is_of_wrapper and (scale := self.model.reducer.scale()) != 1:
+            grads = [None if grad is None else grad * scale for grad in grads]
+        only = None if wish.weights is None else list(wish.weights)
+        with self._computing():
+            self._on_worker(self._serve_all, grads, only, not wish.unfinished)
+        if not wish.unfinished:
+            self.model.end_step()
+        self._is_relayed = False
+        self._due = self._turns[::-1]  # for `retain_graph`
+        input_grads, self._input_grads = self._input_grads, []
+        return input_grads
+
+    def _serve_all(self, grads: Grads, only: list[int] | None, is_last: bool) -> None:
+        between = self._between
+        while self._is_relayed and self._due and self._vote(between=between):
+            between = Between.NOTHING
+            self._serve(grads, only, is_last)
+            if self._unstarted:
+                self._advance()
+        if self._due:
+            self.model.meet_for_backward(self._number)
+        while self._due:
+            self._serve(grads, only, is_last)
+
+    def _serve(self, grads: Grads, only: list[int] | None, is_last: bool) -> None:
+        """Runs the next backward pass."""
+        turn = self._due.pop()
+        is_last = is_last and not (self._due or self._unstarted)
+        options = self._request.fsdp_options
+        with options.restored() if self._unstarted else contextlib.nullcontext():
+            input_grads, random_states = turn.backward(grads, only, self._own_streams, is_last)
+        if turn.is_own:
+            self._input_grads = input_grads
+            self._own_streams = random_states
+        heap.trim(self._request.device)
+        if self._unstarted and not self.model.has_repeated:
+            self._repeat_once(turn)
+
+    def _repeat_once(self, turn: Passes) -> None:
+        """Only a repeat shows that a call changes state which reach.py has not found."""
+        turn.forward(self._request.surroundings.run_unobserved)
+        turn.drop_graph(runs_backward=True)
+        heap.trim(self._request.device)
+
+    def _differentiate(self, grads: Grads, wish: Wish) -> Grads:
+        """Returns gradients as the result of a further call, which may itself be differentiated."""
+        holding.release("torch.autograd.grad")
+        weights = wish.weights or {}
+        inputs = len(self._request.differentiable)
+        derivative = Derivative(grads, list(weights), inputs, wish.creates_graph)
+        request = self._request.with_derivative(derivative)
+        with self._computing():
+            number = self.model.next_number(Meeting.DERIVATIVE, self._number)
+            self._on_worker(self._due[-1].drop_graph)
+        call = CallInTurns(self.model, request, self.plan, number, False, self.sums_on_owner)
+        with call._computing():
+            self._on_worker(call._finish_forward_passes)
+        found, _ = call._give_to_script()
+        for p, grad in zip(weights.values(), found[inputs:], strict=True):
+            if grad is not None:
+                wish.found[id(p)] = grad + wish.found[id(p)] if id(p) in wish.found else grad
+        return list(found[:inputs])
+
+
+class _Node(torch.autograd.Function):
+    """The call in the script's graph. Its `anchor` needs a gradient if no input does."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, call: CallInTurns, outputs: list[Tensor], anchor: Tensor, *inputs: Tensor | None
+    ) -> tuple[Tensor, ...]:
+        ctx.call_in_turns = call
+        ctx.is_differentiable = [x.requires_grad for x in outputs]
+        ctx.set_materialize_grads(False)
+        results = [x.detach() for x in outputs]
+        ctx.mark_non_differentiable(
+            *(y for x, y in zip(outputs, results, strict=True) if not x.requires_grad)
+        )
+        return tuple(results)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor | None) -> tuple[Tensor | None, ...]:
+        call: CallInTurns | None = ctx.call_in_turns
+        if call is None:
+            raise RuntimeError(
+                "Trying to backward through the graph a second time. Specify retain_graph=True if "
+                "you need to backward through the graph a second time."
+            )
+        if call.wish and not call.wish.retains_graph:
+            ctx.call_in_turns = None
+        pairs = zip(grads, ctx.is_differentiable, strict=True)
+        input_grads = call.backward([grad for grad, is_used in pairs if is_used])
+        if ctx.call_in_turns is None:  # plans must not depend on the garbage collector
+            alive.discard(call)
+        are_needed = zip(input_grads, ctx.needs_input_grad[3:], strict=True)
+        return None, None, None, *(grad if is_needed else None for grad, is_needed in are_needed)

@@ -1,0 +1,209 @@
+"""Saves a rank's call, so that its group can compute it in a turn, and repeat it later."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import types
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from seqsync import _packages
+from seqsync.errors import UnsupportedError
+from seqsync.torch._core import streams
+from seqsync.torch._core.runtime import Runtime
+from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.sending import contents, own_device
+from seqsync.torch._models.sending.packing import Packed, broadcast, is_dense, pack
+from seqsync.torch._split.backward.gradients import Grads
+from seqsync.torch._split.backward.reducers import FsdpOptions
+from seqsync.torch._split.outputs import logits
+from seqsync.torch._split.short.limits import Limits
+from seqsync.torch._split.state.frozen import FrozenWeights
+from seqsync.torch._split.state.reach import Reach, mutables_in
+from seqsync.torch._split.state.saved import SavedState
+from seqsync.torch._split.turns.threads import Surroundings
+
+Method = Callable[[Inputs], Any]  # calls the model as the script has
+
+_NOT_SENT = _packages.PROCESS_OBJECTS - {"torch", "numpy"}
+
+
+class Derivative(NamedTuple):
+    """Turns a call into one that returns gradients, for `torch.autograd.grad`."""
+
+    grads: Grads  # of its outputs
+    weights: list[int]  # the positions of those that are wanted, besides all inputs
+    inputs: int  # their number
+    create_graph: bool
+
+
+def pack_arguments(inputs: Inputs, device: torch.device) -> Packed:
+    """Raises an `UnsupportedError` if another rank cannot get them."""
+    packed = pack(own_device.hidden_in(inputs, device), "an argument", keeps=_stays_on_rank)
+    tensors = list(map(logits.computed, packed.tensors))
+    for x in tensors:
+        if not is_dense(x.detach() if type(x) is nn.Parameter else x):
+            kind = type(x).__name__ if x.layout == torch.strided else f"{x.layout} tensor"
+            raise UnsupportedError(f"an argument cannot be copied between ranks (a {kind})")
+    return packed._replace(tensors=tensors)
+
+
+def _stays_on_rank(value: object) -> bool:
+    """Each rank passes its own such argument, which gets the owner's state as the model does."""
+    if isinstance(value, types.FunctionType):
+        return "<" in value.__qualname__  # pickle names the others
+    if isinstance(value, (nn.Module, types.MethodType, *contents.GENERATORS)):
+        return True
+    return type(value).__module__.partition(".")[0] in _NOT_SENT
+
+
+def kept_on_rank(packed: Packed) -> list[object]:
+    return [x for x in packed.references if not isinstance(x, torch.device)]
+
+
+def containers_in(inputs: Inputs) -> dict[str, Any]:
+    """Returns the arguments that a model may fill, and the containers in them, by path."""
+    found = (each for name, x in inputs.items() for each in mutables_in(f"argument {name}", x))
+    return {path: x for path, x in found if not isinstance(x, contents.OPAQUE)}
+
+
+class Request:
+    """All that this rank's call depends on. Creating it is collective.
+
+    Args:
+        runtime: That of the model.
+        module: The called module, without its wrappers.
+        method: Calls it.
+        inputs: The script's arguments.
+        arguments: The result of `pack_arguments`.
+        changing: See `SavedState`.
+        is_averaged: Whether a wrapper has made the ranks' trainable weights equal.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        module: nn.Module,
+        method: Method,
+        inputs: Inputs,
+        arguments: Packed,
+        changing: set[str] | None,
+        is_averaged: bool,
+    ) -> None:
+        self.runtime = runtime
+        self.module = module
+        self.method = method
+        self.has_gradients = torch.is_grad_enabled()
+        self.needs_padding = True  # unless the script is known to read only the loss
+        self.limits: Limits | None = None  # which learn the tokens of its turns
+        self.has_compared_weights = False  # in a turn; `state.weights` notices later changes
+        self.runs_whole = False  # on this rank, beside the turns of others
+        self.position = 0  # see `Limits`
+        self.device = runtime.device
+        self.stream_device = streams.device_of(self.device)
+        self.surroundings = Surroundings(self.stream_device)
+        self.fsdp_options = FsdpOptions(module)
+        self._kept = kept_on_rank(arguments)
+        reach = Reach(module, self._kept)
+        self.modules = reach.modules
+        self._trainable = [(p, p.requires_grad) for p in _parameters_of(reach.modules)]
+        # Beside a backbone, the model may have an average of it, which the script updates.
+        self.unused = set(map(id, runtime.settings.module.parameters()))
+        self.unused -= {id(p) for p, _ in self._trainable}
+        # A trainer may evaluate before DDP has given all ranks the first weights of rank 0.
+        lends_all = not (self.has_gradients or is_averaged)
+        self.frozen = FrozenWeights(runtime, self.unused, lends_all, reach.wait_for_threads)
+        self.state = SavedState(reach, changing)
+        lent = self.state.to_lend(runtime.group, self.stream_device)
+        state = pack((streams.get_states(self.stream_device), lent), "an attribute", to_send=True)
+        self._parts = [arguments, state]
+        self._are_copies = False
+        # These three are the script's own objects.
+        self.argument_tensors = arguments.tensors
+        self.argument_containers = containers_in(inputs)
+        self.differentiable: list[Tensor | None] = list(_differentiable(self._parts))
+        self.differentiable_arguments = len(_differentiable([arguments]))
+
+    @property
+    def is_derivative(self) -> bool:
+        return len(self._parts) > 2
+
+    @property
+    def has_float16(self) -> bool:
+        return self.surroundings.has_float16 or any(
+            p.dtype == torch.float16 for p, _ in self._trainable
+        )
+
+    def trainable(self) -> list[Tensor]:
+        return [p for p, is_trainable in self._trainable if is_trainable]
+
+    def with_derivative(self, derivative: Derivative) -> Request:
+        """Returns the request for the gradients of this call."""
+        part = pack(derivative, "a gradient", to_send=True)
+        request = copy.copy(self)
+        request._parts = [*self._parts, part]
+        request.differentiable = [*self.differentiable, *_differentiable([part])]
+        return request
+
+    def receive(self, owner: int) -> list[Packed]:
+        """Returns copies of the owner's arguments, state and derivatives. Collective."""
+        group = self.runtime.group
+        is_own = group.rank == owner
+        received = [
+            broadcast(group, owner, part if is_own else None, self.stream_device)
+            for part in self._parts
+        ]
+        if is_own:
+            self._keep_copies()
+        kept = iter(self._kept)
+        references = [x or next(kept) for x in received[0].references]
+        return [received[0]._replace(references=references), *received[1:]]
+
+    def copy_own(self) -> list[Packed]:
+        """Like `receive`, for this rank alone."""
+        self._keep_copies()
+        return _copies(self._parts)
+
+    def _keep_copies(self) -> None:
+        """The script may change its tensors before a replay."""
+        if not self._are_copies:
+            self._are_copies = True
+            self._parts = _copies(self._parts)
+
+    def forget_script(self) -> None:
+        """Lets go of the script's arguments, once the call has returned."""
+        self.argument_tensors = []
+        self.argument_containers = {}
+
+    @contextlib.contextmanager
+    def trainable_as_at_call(self) -> Iterator[None]:
+        """A GAN freezes and thaws its networks between a call and its backward pass."""
+        changed = [(p, flag) for p, flag in self._trainable if p.requires_grad != flag]
+        for p, flag in changed:
+            p.requires_grad_(flag)
+        try:
+            yield
+        finally:
+            for p, flag in changed:
+                p.requires_grad_(not flag)
+
+
+def _parameters_of(modules: Sequence[nn.Module]) -> Iterator[Tensor]:
+    for module in modules:
+        yield from (p for p in module.parameters(recurse=False) if p.is_leaf)
+
+
+def _differentiable(parts: Sequence[Packed]) -> list[Tensor]:
+    return [x for part in parts for x in part.tensors if x.requires_grad]
+
+
+def _copies(parts: Sequence[Packed]) -> list[Packed]:
+    return [part._replace(tensors=list(map(_copy, part.tensors))) for part in parts]
+
+
+def _copy(x: Tensor) -> Tensor:
+    return x.detach().clone().requires_grad_(x.requires_grad)

@@ -1,0 +1,107 @@
+"""Runs the short calls of a group at once, each on its owner, after the turns of the long ones.
+
+    rank 0:  | forward A | backward A |           |            |
+    rank 1:  | forward A | backward A | forward B | backward B |
+    rank 2:  | forward A | backward A | forward C | backward C |
+
+They are one more pass of the relay, so no rank holds their activations beside those of a turn.
+Under FSDP2 and ZeRO, all ranks must make each pass. Rank 0 then computes the shortest call too,
+with gradients of zero.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from seqsync.torch._models.sending.packing import Packed
+from seqsync.torch._split.backward.gradients import Grads
+from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.short import head
+from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.turns.passes import ForwardResult, Graph, Passes
+from seqsync.torch._split.turns.request import Request
+from seqsync.torch._transport.group import Group
+
+
+class _Alone(Group):
+    """This rank as a group, for those collectives that a pass needs."""
+
+    rank = 0
+    size = 1
+
+    def __init__(self) -> None:
+        self.output_hook = None
+
+    def numbers(self, *values: int) -> list[list[int]]:
+        return [list(values)]
+
+    def objects(self, value: Any) -> list[Any]:
+        return [value]
+
+    def mean(self, x: Tensor) -> Tensor:
+        return x
+
+
+class WholePasses(Passes):
+    """Takes the place of a turn, with several owners. All methods are collective."""
+
+    is_split = False
+
+    def __init__(self, model: WatchedModel, request: Request, plan: TurnPlan) -> None:
+        rank = request.runtime.group.rank
+        self._shortest = plan.whole[-1]
+        super().__init__(model, request, rank if rank in plan.whole else self._shortest, False)
+        self._group = _Alone()
+        self._heads = plan.heads
+        self._all_take_part = model.communicates
+
+    @property
+    def _is_idle(self) -> bool:
+        return not (self.is_own or self._all_take_part)
+
+    def forward(
+        self, surroundings: Callable[[Callable[[], Any]], Any] | None = None
+    ) -> ForwardResult | None:
+        return None if self._is_idle else super().forward(surroundings)
+
+    def backward(
+        self, grads: Grads, only: list[int] | None, random_states: list[Any], is_last: bool
+    ) -> tuple[Grads, list[Any]]:
+        if self._is_idle:
+            return [], random_states
+        # DDP averages afterwards, since an idle rank may first need the others for another model.
+        return super().backward(grads, only, random_states, is_last and self._all_take_part)
+
+    def _put_weights_in_place(self) -> None:
+        self._request.frozen.give_back()
+
+    def _as_at_first(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext()
+
+    def _receive(self) -> list[Packed]:
+        shortest = self._request.receive(self._shortest) if self._all_take_part else []
+        return self._request.copy_own() if self.is_own else shortest
+
+    def _call(self, inputs: dict[str, Any], pickled_bytes: int) -> object:
+        with head.deferring(self._heads):
+            return self._request.method(inputs)
+
+    def _divider(self, leaves: list[Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
+        """A backward method may add a gradient of its own, as for the auxiliary loss of experts."""
+        return super()._divider(leaves) if self.is_own else lambda _, grad: torch.zeros_like(grad)
+
+    def _share(self, grads: Grads, graph: Graph, rest: object) -> tuple[Grads, Any]:
+        """The zeros must take the same paths as the owner's gradients, for the same collectives."""
+        if not self._all_take_part:
+            return grads, rest
+        group = self._runtime.group
+        sent = ([x is not None for x in grads], rest) if group.rank == self._shortest else None
+        are_used, shared = group.objects(sent)[self._shortest]
+        if self.is_own:
+            return grads, rest
+        return [graph.outputs.zero(i) if x else None for i, x in enumerate(are_used)], shared

@@ -1,0 +1,303 @@
+"""Unchanged loops have the weights, logs and random streams of their plain runs, on every rank."""
+
+import importlib
+import os
+import time
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.utils.data import DataLoader
+from torch.utils.weak import WeakIdKeyDictionary
+from turns.support import launch as launch
+from turns.support import set_variable
+from turns.support import with_deepspeed as with_deepspeed
+from versions import needs
+
+import seqsync.torch
+from _split import loops, states, weights
+from _split.support import PROBES, WIDTH, Job, Net, compare, count, error, expecting, run
+from seqsync.torch._core.consistency import handshakes
+
+pytestmark = pytest.mark.slow
+
+thorough = pytest.mark.thorough
+needs_fsdp = needs("torch", "2.6", "FSDP2 on CPUs")
+COMMON = *loops.FOR_ALL_WRAPPERS, *states.FOR_ALL_WRAPPERS
+
+
+def cases(wrapper, *functions):
+    return [(wrapper, function) for function in functions]
+
+
+@pytest.mark.oldest
+def test_the_usual_loops(launch):
+    usual = loops.zero_grad_and_accumulation, loops.gather_in_some_steps, states.attributes
+    lines, runs = launch(compare, 2, cases("DDP", loops.denoising, *usual))[0]
+    assert lines[0] == "seqsync: SEQSYNC_SPLIT=2 splits Net over groups of 2 ranks"
+    assert "repeats 1 of 2 forward passes of Net, which adds 12% to 17%" in lines[1]
+    assert "since a collective at " in lines[1] and "support.py:" in lines[1]
+    # A relay repeats only one pass, at first. So does each step of a replay, which outlasts its
+    # cause by one step.
+    passes = [(split["passes"], plain["passes"]) for split, plain, _ in runs[:3]]
+    assert passes == [(2 * 3 + 1, 3), (2 * 6 + 1, 6), (2 * 6 + 1 + 3, 6)]
+
+
+@thorough
+@pytest.mark.parametrize(
+    "functions",
+    [COMMON, (*loops.WITHOUT_ZERO, *loops.FOR_DDP), (*states.FOR_DDP, *weights.FOR_DDP)],
+    ids=["common", "loops", "states"],
+)
+def test_ddp(launch, functions):
+    launch(compare, 2, cases("DDP", *functions))
+
+
+@thorough
+@needs_fsdp
+def test_fsdp(launch):
+    functions = *COMMON, *loops.WITHOUT_ZERO, *loops.FOR_FSDP, *weights.FOR_FSDP
+    launch(compare, 2, cases("FSDP2", *functions))
+
+
+@thorough
+@pytest.mark.xdist_group("frameworks")
+@pytest.mark.parametrize(
+    "wrapper, functions",
+    [
+        ("ZeRO-1", (loops.accumulation, loops.zero_grad_and_accumulation, *loops.FOR_ZERO_2)),
+        ("ZeRO-2", (*loops.FOR_ALL_WRAPPERS, states.pipeline, *loops.FOR_ZERO_2)),
+        ("ZeRO-2 offload", (loops.accumulation, loops.several_calls)),
+        ("ZeRO-3", (*loops.FOR_ZERO_3, states.attributes, states.features_from_a_hook)),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_zero(launch, with_deepspeed, wrapper, functions):
+    launch(compare, 2, cases(wrapper, *functions))
+
+
+@thorough
+@pytest.mark.parametrize("wrapper", ["accelerate", "Fabric"])
+def test_prepared_models(launch, wrapper):
+    if wrapper == "Fabric":
+        importlib.import_module("lightning.fabric")
+    functions = loops.no_sync, loops.several_calls, loops.gan, loops.language_model
+    launch(compare, 2, cases(wrapper, *functions, weights.clip_in_each_microbatch))
+
+
+@thorough
+@needs_fsdp
+@pytest.mark.parametrize("workers, size", [(3, 3), (4, 2)])
+def test_more_ranks(launch, workers, size):
+    functions = loops.only_one_rank_waits, loops.zero_grad_and_accumulation, states.attributes
+    on_ddp = cases("DDP", *functions, states.experts_and_swapping_in_a_replay)
+    on_ddp += cases("DDP", weights.layer_drop_in_one_group, weights.clip_in_each_microbatch)
+    on_fsdp = cases("FSDP2", *functions, loops.sync_chosen_after_the_call)
+    launch(compare, size, on_ddp + on_fsdp, workers=workers)
+
+
+def _alone():
+    handshakes._POST_AFTER_SECONDS[handshakes.Intent.CALL] = 0.1
+    compare(2, cases("DDP", loops.training_call_on_rank_0))
+
+
+@thorough
+def test_a_training_call_of_one_rank_runs_whole(launch):
+    launch(_alone)
+
+
+@thorough
+@needs("torch", "2.12", "compiling a split model")
+def test_compiled_models(launch):
+    launch(compare, 2, cases("DDP", *loops.COMPILED))
+
+
+def _with_memory_options():
+    os.environ.update(SEQSYNC_KEEP_ATTENTION="1", SEQSYNC_TILE_TOKENS="8")
+    compare(2, cases("DDP", loops.with_tiles))
+
+
+@thorough
+@needs("torch", "2.12", "tiles")
+def test_tiles_and_kept_attention(launch):
+    launch(_with_memory_options)
+
+
+def _with_attention_dropout():
+    """Its masks are not those of the plain run, but a replay must have those of the relay."""
+
+    def loop(job, replays):
+        model = job.wrap(lambda: Net(reentrant=False))
+        for block in job.nets[0].blocks:
+            block.attention_dropout = 0.3
+        job.train(model, lambda x, _: (error(model(x), x), replays and dist.barrier())[0])
+
+    set_variable(2)
+    relay, replay = (run(lambda job, x=x: loop(job, x), "DDP") for x in (False, True))
+    torch.testing.assert_close(replay.change, relay.change)
+    assert replay.probes["passes"] > relay.probes["passes"]
+
+
+def test_a_replay_has_the_masks_of_a_relay(launch):
+    launch(_with_attention_dropout)
+
+
+def test_a_line_that_only_reads_the_weights_causes_one_replay(launch):
+    lines, runs = launch(compare, 2, cases("DDP", weights.average_updated_after_the_call))[0]
+    ((split, _, _),) = runs
+    assert len(lines) == 1 and split["passes"] == 2 * 3 + 1
+
+
+def _slow_loss():
+    def loop(job):
+        model = job.wrap()
+
+        def loss_of(x, step):
+            PROBES["passes"] = 0
+            y = model(x)
+            time.sleep(1.0 if step in (1, 2) else 0)  # stands for a teacher
+            return error(y, x)
+
+        counts = []
+        for step in range(6):
+            job.backward(loss_of(job.batch(), step), model)
+            job.step(model)
+            counts.append(PROBES["passes"])
+        PROBES["counts"] = counts
+
+    lines, ((probes, _, _),) = compare(2, [("DDP", loop)])
+    return lines, probes["counts"]
+
+
+@thorough
+def test_slow_code_after_the_call_gets_a_replay_while_it_lasts(launch):
+    lines, counts = launch(_slow_loss)[0]
+    assert "outlasts a forward pass" in lines[1]
+    assert counts[3] == 3 and counts[5] == 2
+
+
+def _gradients():
+    """Returns the most gradients that have existed at once, and the order of the last step."""
+    set_variable(2)
+    job = Job("DDP")
+    model = job.wrap(bucket_cap_mb=1e-4)
+    gradients = WeakIdKeyDictionary()
+    counts = []
+    events = []
+
+    def count_gradients(p):
+        gradients[p.grad] = None
+        counts.append(len(gradients))
+        events.append("gradient")
+
+    def averaging(state, bucket):
+        events.append("bucket")
+        return default_hooks.allreduce_hook(state, bucket)
+
+    model.register_comm_hook(None, averaging)
+    for p in model.parameters():
+        p.register_post_accumulate_grad_hook(count_gradients)
+    for i in range(6):
+        events.clear()
+        if i == 2:  # until the first average, each rank gets the gradients of its own batch
+            counts.clear()
+        with job.no_sync(model, i % 2 == 0):
+            loss = error(model(job.batch(40 + job.rank)), 1)
+            if i % 2 == 0:
+                model.zero_grad()
+            loss.backward()
+    return max(counts) / len(list(model.parameters())), events
+
+
+def test_a_rank_holds_one_set_of_gradients_and_averages_during_the_last_turn(launch):
+    for sets, events in launch(_gradients):
+        assert sets == 1
+        first_bucket = events.index("bucket")
+        assert events[:first_bucket].count("gradient") > events.count("gradient") / 2
+        assert "gradient" in events[first_bucket:]
+
+
+def _lightning():
+    import lightning
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = Net()
+
+        def training_step(self, x):
+            count("steps")
+            loss = error(self.net(x + torch.randn_like(x)), x)
+            self.log("loss", loss, on_epoch=True, sync_dist=True)
+            return loss
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    def loop(job):
+        torch.manual_seed(0)
+        module = Module()
+        loader = DataLoader([torch.randn(30 + 3 * i, WIDTH) for i in range(8)])
+        job.watch(module)
+        quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+        options = {"devices": 2, "strategy": "ddp", "accumulate_grad_batches": 2, "max_epochs": 1}
+        trainer = lightning.Trainer(
+            accelerator="cpu", enable_model_summary=False, **options, **quiet
+        )
+        with mock.patch.dict(os.environ):  # Lightning removes WORLD_SIZE at its end
+            trainer.fit(module, loader)
+        job.log += [x.item() for x in trainer.callback_metrics.values()]
+
+    _, ((split, plain, _),) = compare(2, [("Lightning", loop)])
+    assert split["steps"] == plain["steps"] == 4
+
+
+@thorough
+def test_the_step_of_lightning_runs_once(launch):
+    importlib.import_module("lightning")
+    launch(_lightning)
+
+
+def _own_lines():
+    @expecting(whole=True)
+    def with_turns(job):
+        model = job.wrap(lambda: Net(reentrant=True), static_graph=True)
+        for _ in range(2):
+            for x in seqsync.torch.turns(model, job.batch()):
+                error(model(x), x).backward()
+            job.step(model)
+
+    @expecting(whole=True)
+    def with_parallelize(job):
+        model = job.wrap(lambda: seqsync.torch.parallelize(Net()))
+        job.train(model, lambda *_: error(model(torch.ones(1, 40, WIDTH)), 0))
+
+    lines, runs = compare(2, cases("DDP", with_turns, with_parallelize))
+    assert all(split == plain for split, plain, _ in runs)
+    return lines
+
+
+def test_a_script_with_its_own_lines_keeps_their_meaning(launch):
+    (line,), _ = launch(_own_lines)
+    assert "is ignored, since the script calls parallelize" in line
+
+
+def _turns_with_fabric():
+    def loop(job, takes_turns):
+        model = job.wrap()
+        own = job.batch()
+        for x in seqsync.torch.turns(model, own) if takes_turns else [own]:
+            job.backward(error(model(x), x), model)
+        job.step(model)
+
+    plain, split = (run(lambda job, x=x: loop(job, x), "Fabric") for x in (False, True))
+    torch.testing.assert_close(split.change, plain.change)
+    assert dist.get_world_size() * split.probes["own tokens"] < 1.3 * split.probes["tokens"]
+
+
+@thorough
+def test_a_loop_over_turns_takes_a_model_of_fabric(launch):
+    importlib.import_module("lightning.fabric")
+    launch(_turns_with_fabric)
