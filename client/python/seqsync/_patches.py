@@ -343,6 +343,25 @@ def global_module_hook(kind: str, hook: Function) -> RemovableHandle:
     return handle
 
 
+def new_modules(notice: Callable[[Any], None]) -> None:
+    """Calls `notice` with each module that gets a submodule, or that is copied or unpickled.
+
+    PyTorch has a hook only for the first of these.
+    """
+    torch = sys.modules["torch"]
+
+    def on_submodule(module: object, *_: object) -> None:
+        if not torch.compiler.is_dynamo_compiling():  # a slice of a `ModuleList` is a new module
+            notice(module)
+
+    def set_state(original: Function, module: object, state: object) -> None:
+        original(module, state)
+        on_submodule(module)
+
+    torch.nn.modules.module.register_module_module_registration_hook(on_submodule)
+    framework_methods(torch.nn.Module, {"__setstate__": set_state})
+
+
 def input_hook(hook: Function | None) -> None:
     """Sets or removes a forward pre-hook of every module, always under the same key.
 

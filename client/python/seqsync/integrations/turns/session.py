@@ -33,6 +33,7 @@ class SplitRun:
         self._is_explained = False  # the log says what is split, or why nothing is
         self._why_whole: str | None = None  # the first training call that was not split
         self._accelerator: weakref.ref[Any] | None = None  # that has prepared a model last
+        self._modules: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
     def is_off(self) -> bool:
         if self._value.strip() != "1":
@@ -50,6 +51,14 @@ class SplitRun:
 
     def note_accelerator(self, accelerator: Any) -> None:
         self._accelerator = weakref.ref(accelerator)
+
+    def note_module(self, module: Any) -> None:
+        self._modules[id(module)] = module
+
+    def built_modules(self) -> list[Any]:
+        """Returns the modules with submodules that this process has built, copied or loaded."""
+        found = (reference() for reference in self._modules.valuerefs())
+        return [module for module in found if module is not None]
 
     def start(self) -> dict[str, Any]:
         """Returns the options for memory, before a model's first turn. Collective."""

@@ -47,6 +47,7 @@ class Wrappers:
         }
         for module_name, (name, methods) in patches.items():
             _patches.after_import(module_name, functools.partial(_patch, name, methods))
+        _patches.after_import("torch", lambda _: _patches.new_modules(self._session.note_module))
 
     def _watch(self, model: object, optimizer: object = None) -> None:
         nn = sys.modules["torch.nn"]

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import threading
 from collections.abc import Callable, Iterator
 from types import FunctionType, MethodType
 from typing import NamedTuple
@@ -162,6 +163,7 @@ class _Brackets:
         self._kind = kind
         self._is_common = is_common
         self._begun: list[ScriptHook | None] = []  # a hook may call its own module
+        self._thread = threading.get_ident()  # another one may call the module meanwhile
 
     def register(self, module: nn.Module | None, handles: contextlib.ExitStack) -> None:
         table = compat.hook_tables(module)[self._kind]
@@ -177,6 +179,8 @@ class _Brackets:
 
     @compat.uncompiled
     def _begin(self, module: nn.Module, *values: object) -> None:
+        if threading.get_ident() != self._thread:
+            return
         hook = None
         if running.call and not running.script_hook and not is_bypassed():
             hook = ScriptHook(running.call, [*tensors_of(values).values()], self._is_common)
@@ -184,5 +188,5 @@ class _Brackets:
 
     @compat.uncompiled
     def _end(self, module: nn.Module, *values: object) -> None:
-        if hook := self._begun.pop():
+        if threading.get_ident() == self._thread and (hook := self._begun.pop()):
             hook.end([*tensors_of(values).values()])

@@ -16,7 +16,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from types import FrameType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
@@ -65,6 +65,15 @@ class NeedsPadding(BaseException):
     """An operator reads padding that was skipped. The model starts again and computes it."""
 
 
+class RunningTurn(NamedTuple):
+    """Describes a pass under SEQSYNC_SPLIT, in which the ranks compute the call of one of them."""
+
+    module: torch.nn.Module  # that the script has called
+    line: str  # of that call, since the pass may run on another thread
+    is_split: bool  # or else it is the pass of the short calls, which run whole
+    needs_padding: bool  # the script may read the outputs at padded positions
+
+
 class _Running(threading.local):
     """What this thread is in the middle of."""
 
@@ -73,9 +82,7 @@ class _Running(threading.local):
     node: object = None  # of autograd, whose backward method `trusted` has entered
     script_hook: ScriptHook | None = None
     is_agreed = False  # all ranks are known to run the present operator
-    call_line = ""  # of the script, on a thread that computes for it
-    needs_padding = False  # the script may read the outputs at padded positions
-    has_owner = False  # one rank gets the outputs of the call, and gets them whole
+    turn: RunningTurn | None = None
     in_marked_module = False  # which may exchange its tokens; see _models/rows.py
 
 
@@ -296,8 +303,8 @@ def source_line() -> str:
     frame = sys._getframe()
     while frame.f_back and _in_library(frame):
         frame = frame.f_back
-    if running.call_line and _in_library(frame):
-        return running.call_line
+    if running.turn and _in_library(frame):
+        return running.turn.line
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 

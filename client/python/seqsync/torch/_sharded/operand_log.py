@@ -8,11 +8,12 @@ ranks' logs. A sharded operand needs no entry, since it follows from earlier one
 
 from __future__ import annotations
 
-import dataclasses
+import contextlib
 import functools
 import sys
+import threading
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import CodeType, FrameType
 from typing import Any, NamedTuple, TypeVar
 
@@ -114,13 +115,23 @@ class OperandLog:
         entry.tensors.append(position)
 
 
-@dataclasses.dataclass
-class _Active:
+class _Active(threading.local):
     log: OperandLog | None = None
     is_paused: bool = False
 
 
 active = _Active()
+
+
+@contextlib.contextmanager
+def recording(log: OperandLog | None) -> Iterator[None]:
+    """Records this thread's operators in `log`, or with None nowhere."""
+    outer = active.log
+    active.log = log
+    try:
+        yield
+    finally:
+        active.log = outer
 
 
 def current() -> OperandLog | None:

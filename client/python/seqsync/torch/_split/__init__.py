@@ -5,6 +5,7 @@ one after another, each split over the group. One such computation is a *turn*, 
 has loaded the batch is its *owner*. The turns run inside the model's call and inside `backward()`,
 so the rest of the script runs once, as it does without the variable (the *plain run*).
 
+    phases.py   says what a call is doing, and which threads take part in it
     calls/      decides which calls take turns; start at its entry.py
     short/      decides which batches are short enough to need no turn
     turns/      orders and runs the forward and backward passes

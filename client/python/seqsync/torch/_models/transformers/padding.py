@@ -130,7 +130,7 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
         value = option(model, inputs, name)
         if value is not None and value is not False:
             return Treatment.READ
-    if running.needs_padding:
+    if running.turn and running.turn.needs_padding:
         return Treatment.COMPUTE
     if hints.fills_cache:  # a later call may read any position, and a restart would append twice
         return Treatment.COMPUTE

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import sys
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -17,6 +18,7 @@ from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
+from seqsync.torch._internals import compat
 from seqsync.torch._internals.private_names import TURNS
 from seqsync.torch._models.adapter import Adapter, install_adapter
 from seqsync.torch._models.arguments import Inputs
@@ -29,28 +31,33 @@ from seqsync.torch._models.sending import own_device
 from seqsync.torch._models.turns import wrappers
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded import operand_log
+from seqsync.torch._sharded.call import running
 from seqsync.torch._transport.group import Group
 
 
 @dataclasses.dataclass
-class Turn:
-    """What the models need to know of the running turn."""
-
-    around_call: Callable[[nn.Module], contextlib.AbstractContextManager[None]]
-    module: nn.Module | None = None  # whose call it is, or None in a loop over `turns`
-    is_split: bool = True  # or else it is the pass of the short calls, which run whole
-
-
-@dataclasses.dataclass
 class _Process:
-    """It is not local to a thread, since autograd runs checkpoints on threads of its own."""
+    """A loop over `turns` covers all threads. A turn of SEQSYNC_SPLIT is in `running.turn`."""
 
-    turn: Turn | None = None
-    is_verifying: bool = False
-    has_loop: bool = False  # some model has had turns around its calls
+    # It surrounds each split call while the body of such a loop runs.
+    loop_turn: Callable[[nn.Module], contextlib.AbstractContextManager[None]] | None = None
+    has_loop: bool = False  # some model has had such a loop
+    verifying_thread: int | None = None
+
+    @property
+    def is_verifying(self) -> bool:
+        """Whether this thread runs `verify`, or a backward pass during it."""
+        if self.verifying_thread is None:
+            return False
+        return self.verifying_thread == threading.get_ident() or compat.in_backward()
+
+
+class _Thread(threading.local):
+    unsplit: tuple[TurnAdapter, ...] = ()  # the watched models that it has suspended
 
 
 process = _Process()
+_thread = _Thread()
 
 
 @contextlib.contextmanager
@@ -73,7 +80,7 @@ class TurnAdapter(Adapter):
     """Routes the calls of a model that trains in turns."""
 
     is_in_zero = False  # the model is in a wrapper of DeepSpeed or ColossalAI
-    is_watched = False  # its turns run inside its calls; see entry.py
+    is_watched = False  # its turns run inside its calls; see _split/calls/entry.py
     has_loop = False  # they run around them
     why_suspended = "it is outside a turn, or inside unsplit() or generate()"
     remedy_for_inputs = (
@@ -83,11 +90,24 @@ class TurnAdapter(Adapter):
 
     @property
     def suspended(self) -> bool:  # type: ignore[override]
-        if vars(self).get("suspended"):  # as `unsplit` sets it
+        if self.is_inside_unsplit:
             return True
         if process.is_verifying:
             return False
         return not _is_in_turn()
+
+    @property
+    def is_inside_unsplit(self) -> bool:
+        """Whether this thread is inside `unsplit` or `generate`."""
+        return bool(vars(self).get("suspended")) or self in _thread.unsplit
+
+    @contextlib.contextmanager
+    def unsplit(self) -> Iterator[None]:
+        """Suspends the split. One thread may sample from a watched model while another trains."""
+        is_local = self.is_watched and not (_is_in_turn() or process.is_verifying)
+        block = patched(_thread, "unsplit", (*_thread.unsplit, self))
+        with block if is_local else super().unsplit():
+            yield
 
     def comparable(self, inputs: Inputs) -> Inputs:
         return own_device.hidden_in(inputs, streams.device_of(self.context.runtime.device))
@@ -98,10 +118,13 @@ class TurnAdapter(Adapter):
         return (yield from super().run(module, args, kwargs))
 
     def is_asked_for(self, module: nn.Module) -> bool:
-        return process.turn is not None and process.turn.module is module
+        return running.turn is not None and running.turn.module is module
 
     def verify(self, model: nn.Module, step: Callable[[], Tensor]) -> str:
-        with patched(process, "is_verifying", True), patched(operand_log.active, "log", None):
+        with (
+            patched(process, "verifying_thread", threading.get_ident()),
+            operand_log.recording(None),
+        ):
             return super().verify(model, step)
 
     def _comparison(self, model: nn.Module, step: Callable[[], Tensor]) -> Comparison:
@@ -113,10 +136,11 @@ class TurnAdapter(Adapter):
     def _run_on_all_ranks(
         self, module: nn.Module, args: Args, kwargs: Kwargs, inputs: Inputs
     ) -> Wrapping:
-        turn = None if process.is_verifying else process.turn
+        is_turn = _is_in_turn() and not process.is_verifying
+        loop_turn = process.loop_turn if is_turn else None
         _check_no_sync_batch_norm(module)
         try:
-            with turn.around_call(module) if turn else contextlib.nullcontext():
+            with loop_turn(module) if loop_turn else contextlib.nullcontext():
                 result = yield from super()._run_on_all_ranks(module, args, kwargs, inputs)
         except Error as error:
             if error.code != "PARAMETER_MISMATCH":
@@ -126,9 +150,9 @@ class TurnAdapter(Adapter):
                 "ZeRO or the script does",
                 error.code,
             ) from None
-        if turn:
+        if is_turn:
             self._warn_of_other_masks()
-        if turn and self.is_watched and self.latest:
+        if is_turn and self.is_watched and self.latest:
             self.latest.is_differentiable = _is_in_turn
         return result
 
@@ -145,7 +169,7 @@ class TurnAdapter(Adapter):
 
 
 def _is_in_turn() -> bool:
-    return process.turn is not None and process.turn.is_split
+    return running.turn.is_split if running.turn else process.loop_turn is not None
 
 
 class PlainRunContext(Context):

@@ -29,9 +29,10 @@ from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.sending.packing import broadcast, pack
 from seqsync.torch._models.turns import checks, collectives, wrappers
-from seqsync.torch._models.turns.adapter import Turn, adapters_for, naming_owner, process
+from seqsync.torch._models.turns.adapter import adapters_for, naming_owner, process
 from seqsync.torch._models.turns.buffers import Buffers
 from seqsync.torch._models.turns.timing import RepeatedWork
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.tensor import is_split
 
 _repeated_work = RepeatedWork()
@@ -54,7 +55,7 @@ class Rotation:
         remedy: str,
         **options: Any,
     ) -> None:
-        if process.turn:
+        if process.loop_turn or running.turn:
             raise Error("turns cannot be nested")
         self.adapters = adapters_for(models, cp_size, **options)
         if not self.adapters:
@@ -132,7 +133,7 @@ class Rotation:
         self.passes = 0
         self._has_split = False
         _repeated_work.begin_turn()
-        process.turn = Turn(self._around_call)
+        process.loop_turn = self._around_call
         with contextlib.nullcontext() if self.is_last else wrappers.accumulating(self._models):
             yield
         self._note_results()
@@ -174,14 +175,14 @@ class Rotation:
             self._accumulated = checks.Accumulated(self._models)
 
     def _give_back(self) -> None:
-        process.turn = None
+        process.loop_turn = None
         streams.set_states(self._device, self._own_streams)
         self._buffers.undo_turn(self.is_own)
         self._buffers.redo_own_turn()
 
 
 def _warn_of_collective() -> None:
-    is_in_body = process.turn and process.turn.module is None and not compat.in_backward()
+    is_in_body = process.loop_turn and not compat.in_backward()
     if is_in_body and (line := collectives.line_of_script()):
         name = collectives.name_for_script()
         warn(

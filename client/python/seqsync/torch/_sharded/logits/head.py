@@ -161,7 +161,7 @@ def _is_worth_deferring(op: Op, x: Tensor, weight: Tensor) -> bool:
     if classes < _MIN_WIDENING * width and classes != op.call.vocabulary:
         return False
     rows = math.prod(x.shape[:-1])
-    shards = 1 if running.has_owner else op.call.group.size
+    shards = 1 if running.turn else op.call.group.size  # a turn's owner gets all logits
     return rows >= width * shards and rows * classes * x.itemsize > SMALL_BYTES
 
 

@@ -17,6 +17,7 @@ from torch.autograd.graph import Node
 
 from seqsync import _patches
 from seqsync.torch._internals import compat
+from seqsync.torch._split import phases
 from seqsync.torch._split.state.weight_access import GradientUse
 
 Grads = Sequence[Tensor | None]
@@ -108,6 +109,8 @@ def at_leaves(change: Callable[[Tensor, Tensor], Tensor | None]) -> Iterator[Non
         hooks.enter_context(node.register_prehook(hook))
 
     def run(original: Callable[..., object], roots: Any, *args: Any, **kwargs: Any) -> object:
+        if not phases.of_thread(phases.Phase.BACKWARD):  # another thread trains something else
+            return original(roots, *args, **kwargs)
         is_inner = compat.in_backward()  # a reentrant checkpoint's, whose inputs are leaves too
         for node, leaf in leaves_of(nodes_of(roots)).items():
             if node not in hooked and (not is_inner or isinstance(leaf, nn.Parameter)):

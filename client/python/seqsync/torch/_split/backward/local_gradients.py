@@ -72,8 +72,11 @@ class LocalGradients:
 
     def before_step(self, stepped: Iterable[int]) -> None:
         """`stepped` has the ids of an optimizer's weights."""
+        use = self._use
+        if not (use and use.ids.intersection(stepped)):
+            return
         self.check()
-        if self._use and self._use.ids.intersection(stepped):
+        if self._use:
             self._note_use(source_line())
             self.end()
 

@@ -24,6 +24,7 @@ from seqsync._patches import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns import wrappers
+from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Outputs, leaves_of, nodes_of, stamps_of
 from seqsync.torch._split.turns import holding
 
@@ -34,7 +35,6 @@ class Reducer:
     communicates = False  # in every backward pass, between all ranks
     must_be_called = False  # a call that goes around the wrapper is not a usual training call
     is_due = False  # a call outside `no_sync` has not been averaged yet
-    is_averaging = False
     has_joined_ranks = False  # under DDP's `Join`, some have run out of batches
 
     def why_unknown(self) -> str | None:
@@ -174,7 +174,7 @@ class DdpReducer(Reducer):
         self.is_due = not (ddp.find_unused_parameters or all(have_changed))
 
     def _average(self, loss: Tensor) -> None:
-        with self.armed(loss) as root, patched(self, "is_averaging", True):
+        with self.armed(loss) as root:
             root.backward()
 
     @contextlib.contextmanager
@@ -233,7 +233,7 @@ class DeepSpeedReducer(Reducer):
 
     def _notice(self, node: Node) -> Callable[[object], None]:
         def hook(_: object) -> None:
-            if not holding.calls.is_busy:  # a turn's pass runs the same node
+            if not phases.is_busy():  # a turn's pass runs the same node
                 self._outside.discard(node)
                 self._has_bucket = True
 

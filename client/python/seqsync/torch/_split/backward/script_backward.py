@@ -7,6 +7,7 @@ whether the loss also uses the model's weights, and which gradients the script h
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -18,11 +19,12 @@ from seqsync import _patches
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns.adapter import process
+from seqsync.torch._split import phases
 from seqsync.torch._split.backward import gradients
 from seqsync.torch._split.backward.reducers import DdpReducer
 from seqsync.torch._split.calls import watched
 from seqsync.torch._split.calls.watched import WatchedModel
-from seqsync.torch._split.turns import holding, relay
+from seqsync.torch._split.turns import holding
 from seqsync.torch._split.turns.relay import CallInTurns, Wish
 
 
@@ -35,11 +37,21 @@ def install() -> None:
 
 def _takes_over_arming(native: object) -> bool:
     """Armed now, DDP would average the first turn of the coming backward pass alone."""
-    reducers = {call.model.reducer for call in relay.alive}
+    awaiting = {call.model for call in phases.of_process(*phases.AWAITING_BACKWARD)}
+    reducers = [model.reducer for model in watched.models() if model in awaiting]
     return any(x.takes_over_arming(native) for x in reducers if isinstance(x, DdpReducer))
 
 
-def _run(
+def _run(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Takes the place of the `engine` function behind `backward()` and `torch.autograd.grad`."""
+    if phases.is_busy() or phases.is_in_backward() or process.loop_turn:  # it is not the script's
+        return engine(*args, **kwargs)
+    with phases.script_backward():
+        return _run_for_script(engine, *args, **kwargs)
+
+
+@functools.partial(compat.uncompiled, recursive=False)
+def _run_for_script(
     engine: Callable[..., Any],
     roots: Sequence[Any],
     grads: Sequence[Tensor],
@@ -55,13 +67,16 @@ def _run(
     if not _concerns_turns(models):
         return run(inputs, *args, **kwargs)
 
-    due = [x for x in models if x.reducer.is_due]
     nodes = gradients.nodes_of(roots)
     leaves = gradients.leaves_of(nodes)
     calls = [call for node in nodes if (call := getattr(node, "call_in_turns", None))]
     del nodes
+    for call in calls:  # a script may leave the backward pass to another thread
+        call.state.script_thread = call.model.script_thread = threading.get_ident()
+    models = [x for x in models if _is_trained_here(x, leaves)]
+    due = [x for x in models if x.reducer.is_due]
     wish = Wish(kwargs["accumulate_grad"], None, creates_graph, retains_graph, set(), {})
-    _check(calls, inputs, wish)
+    _check(calls, models, inputs, wish)
     try:
         anchors = _tell_calls(calls, inputs, wish)
         if not wish.accumulates:
@@ -81,22 +96,30 @@ def _run(
 
 
 def _concerns_turns(models: list[WatchedModel]) -> bool:
-    """Returns False for a pass of seqsync's own, and for one that cannot reach a watched call."""
-    if holding.calls.is_busy or process.turn or compat.in_backward():
-        return False
-    if any(x.reducer.is_averaging for x in models):
-        return False
-    return bool(relay.alive) or any(x.reducer.is_due or x.others_are_in_backward for x in models)
+    """Returns False if no backward pass can reach a watched call now."""
+    if phases.of_process(*phases.AWAITING_BACKWARD):
+        return True
+    return any(x.reducer.is_due or x.others_are_in_backward for x in models)
 
 
-def _check(calls: list[CallInTurns], inputs: Sequence[Any], wish: Wish) -> None:
+def _is_trained_here(model: WatchedModel, leaves: dict[Node, Tensor]) -> bool:
+    """Returns False if another thread trains `model`, and this pass does not reach its weights."""
+    if model.script_thread == threading.get_ident():
+        return True
+    return not model.weight_ids().isdisjoint(map(id, leaves.values()))
+
+
+def _check(
+    calls: list[CallInTurns], models: list[WatchedModel], inputs: Sequence[Any], wish: Wish
+) -> None:
+    """Raises if the turns cannot give what the script's pass asks for."""
     if calls and wish.accumulates and wish.creates_graph:
         raise UnsupportedError(
             "a split call has no backward(create_graph=True); use torch.autograd.grad"
         )
     for call in calls:
         call.inner_outputs.check(inputs, call.model.line)
-    for model in watched.models() if wish.accumulates else ():
+    for model in models if wish.accumulates else ():
         if model.others_are_in_backward and not any(call.model is model for call in calls):
             model.others_are_in_backward = False
             error = model.explained(UnsupportedError("this rank has skipped a batch", "INVALID"))
@@ -127,6 +150,7 @@ def _prepare(
     due: list[WatchedModel],
     leaves: dict[Node, Tensor],
 ) -> None:
+    """Readies the calls and the reducers for a pass that accumulates gradients."""
     for model in models:
         model.local_gradients.check()
     for call in calls:
@@ -156,6 +180,7 @@ def _overlapping_reducer(
 
 
 def _finish(calls: list[CallInTurns], models: list[WatchedModel], due: list[WatchedModel]) -> None:
+    """Averages the gradients that are still due, and notes those that stay without an average."""
     for model in models:
         own = [call for call in calls if call.model is model]
         if model in due:
@@ -168,7 +193,7 @@ def _finish(calls: list[CallInTurns], models: list[WatchedModel], due: list[Watc
 
 def _before_step(optimizer: Any) -> None:
     groups = getattr(optimizer, "param_groups", ())
-    for model in watched.models() if not holding.calls.is_busy else ():
+    for model in watched.models() if not phases.is_busy() else ():
         model.local_gradients.before_step(id(p) for group in groups for p in group["params"])
 
 

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from seqsync._patches import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.averaging import experts
@@ -23,11 +22,13 @@ from seqsync.torch._models.module_tree import has_stack
 from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._sharded.call import source_line
+from seqsync.torch._split import phases
 from seqsync.torch._split.calls.watched import Meeting, WatchedModel
+from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.limits import Fit, Limits
 from seqsync.torch._split.short.planner import TurnPlan, cost_of_turn
 from seqsync.torch._split.short.tokens import Sizes, sizes_of
-from seqsync.torch._split.turns import holding, relay, request
+from seqsync.torch._split.turns import holding, request
 from seqsync.torch._split.turns.relay import CallInTurns
 
 CHECKPOINTED = "it is checkpointed as a whole; checkpoint its layers"
@@ -68,6 +69,7 @@ class _AloneError(Exception):
 
 
 def begin(
+    state: CallState,
     model: WatchedModel,
     module: nn.Module,
     method: Method,
@@ -84,35 +86,37 @@ def begin(
     if model.reducer.has_joined_ranks:
         model.warn_of_whole("some ranks have run out of batches, and wait in DDP's join")
         return None
-    holding.release("another call")
+    holding.release("another call", of_any_thread=True)
     model.line = source_line()
     model.local_gradients.check()
-    with patched(holding.calls, "is_busy", True):
-        inputs = by_name(module.forward, args, kwargs)
-        main = step and step.main
-        try:
-            if main and main is not model:  # to start it, all ranks must come
-                rows = _meet(main, Meeting.OPTIONAL_CALL, 0, _kind_of(module, "beside"))
-                if len({kind for _, kind, *_ in rows}) > 1:
-                    raise _AloneError
-            model.begin_call()
-            return _agree(model, module, _taking_inputs(method, len(args)), inputs, step)
-        except _AloneError:
-            model.warn_of_whole(f"other ranks do not make the call at {model.line}")
-            return None
+    state.move_to(Phase.AGREEING)
+    inputs = by_name(module.forward, args, kwargs)
+    main = step and step.main
+    try:
+        if main and main is not model:  # to start it, all ranks must come
+            rows = _meet(main, Meeting.OPTIONAL_CALL, 0, _kind_of(module, "beside"))
+            if len({kind for _, kind, *_ in rows}) > 1:
+                raise _AloneError
+        model.begin_call()
+        return _agree(state, model, module, _taking_inputs(method, len(args)), inputs, step)
+    except _AloneError:
+        model.warn_of_whole(f"other ranks do not make the call at {model.line}")
+        return None
 
 
 def meet_before_buffers(model: WatchedModel) -> None:
-    """A rank at a further call would take seconds to notice that this one waits in a broadcast."""
+    """Meets the other ranks before DDP broadcasts its buffers. Collective.
+
+    A rank that makes a further call would take seconds to notice that this one is in a broadcast.
+    """
     holding.release("another call")
-    with patched(holding.calls, "is_busy", True), contextlib.suppress(_AloneError):
+    with phases.new_call(model, Phase.AGREEING), contextlib.suppress(_AloneError):
         _meet(model, Meeting.BUFFERS)
 
 
 def _obstacle(model: WatchedModel, module: nn.Module) -> str | None:
     """Returns a reason that is known in advance, and equal on all ranks."""
-    # Lightning and TRL send a method of the trainer through DDP, in the place of `forward`.
-    if "_ForwardRedirection" in str(getattr(vars(module).get("forward"), "__qualname__", "")):
+    if _is_redirected(module):
         return "its step calls no module with a stack of layers"
     if compat.in_checkpoint():
         return CHECKPOINTED
@@ -121,6 +125,17 @@ def _obstacle(model: WatchedModel, module: nn.Module) -> str | None:
     if is_lazy(module):
         return "a lazy layer has not had its first call"
     return model.obstacles.get(module) or model.reducer.why_unknown()
+
+
+def _is_redirected(module: nn.Module) -> bool:
+    """Returns whether a trainer has put its step in the place of `forward`, to send it through DDP.
+
+    Lightning, TRL and several other trainers each have their own copy of the class that does this,
+    so only its name can identify it. Neither mistake changes a result. A call that is wrongly
+    taken for a step runs as the script's code. A step that is missed runs in turns like any
+    `forward`: holding.py then catches its collectives and logs, and operands.py its hidden state.
+    """
+    return "_ForwardRedirection" in str(getattr(vars(module).get("forward"), "__qualname__", ""))
 
 
 def is_lazy(module: nn.Module) -> bool:
@@ -150,12 +165,14 @@ def _taking_inputs(method: Method, positional: int) -> Callable[[Inputs], Any]:
 
 
 def _agree(
+    state: CallState,
     model: WatchedModel,
     module: nn.Module,
     method: request.Method,
     inputs: Inputs,
     step: TrainerStep | None,
 ) -> CallInTurns | TurnPlan | None:
+    """Tells the other ranks of this call, and plans the turns of all. It returns as `begin`."""
     runtime = model.runtime
     device = streams.device_of(runtime.device)
     has_gradients = torch.is_grad_enabled()
@@ -205,9 +222,10 @@ def _agree(
     saved.runs_whole = runtime.group.rank in plan.whole
     for p in saved.trainable():
         model.add_weight(p)
-    is_relayed = not any(x.expects_wait for x in offers)
+    is_relayed = has_gradients and not any(x.expects_wait for x in offers)
+    state.move_to(Phase.RELAY if is_relayed else Phase.REPLAY)
     sums_on_owner = any(x.needs_own_gradients for x in offers)
-    return CallInTurns(model, saved, plan, model.next_number(), is_relayed, sums_on_owner)
+    return CallInTurns(state, model, saved, plan, model.next_number(), sums_on_owner)
 
 
 def _are_worth_turns(model: WatchedModel, offers: Sequence[_Offer]) -> bool:
@@ -230,7 +248,7 @@ def _are_worth_turns(model: WatchedModel, offers: Sequence[_Offer]) -> bool:
 
 
 def _awaiting_turns(model: WatchedModel) -> int:
-    return sum(call.model is model for call in relay.alive)
+    return sum(call.model is model for call in phases.of_process(*phases.AWAITING_BACKWARD))
 
 
 def _fit(

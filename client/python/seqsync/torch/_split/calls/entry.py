@@ -16,12 +16,12 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch import nn
 
-from seqsync._patches import patched
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models import adapter, wrap
@@ -31,6 +31,7 @@ from seqsync.torch._models.turns.adapter import process
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running
+from seqsync.torch._split import phases
 from seqsync.torch._split.backward import reducers
 from seqsync.torch._split.calls.beginning import (
     CHECKPOINTED,
@@ -41,6 +42,7 @@ from seqsync.torch._split.calls.beginning import (
     meet_before_buffers,
 )
 from seqsync.torch._split.calls.watched import MARK, WatchedModel
+from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short import head
 from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.state.reach import Reach
@@ -49,13 +51,20 @@ from seqsync.torch._split.turns.relay import NeedsAllBatches
 
 
 class _Thread(threading.local):
-    is_whole = False  # it is inside a call that runs whole, with all its modules
-    wrapped: WatchedModel | None = None  # whose wrapper it is in
-    obstacle: str | None = None  # of the call that it is in
     step: TrainerStep | None = None
 
 
-thread = _Thread()
+_thread = _Thread()
+
+
+@contextlib.contextmanager
+def _inside(step: TrainerStep | None) -> Iterator[None]:
+    outer = _thread.step
+    _thread.step = step
+    try:
+        yield
+    finally:
+        _thread.step = outer
 
 
 def calling_together(
@@ -67,15 +76,15 @@ def calling_together(
         main: The trained model. None says that all ranks are certain to make the same calls.
         reads_only_loss: Whether the step is known to ignore the outputs at padded positions.
     """
-    if main is None and thread.step:
+    if main is None and _thread.step:
         return contextlib.nullcontext()
     model = None if main is None else vars(wrappers.unwrap(main)).get(MARK)
     if main is not None and not (model and model.is_on() and not is_lazy(main)):
         return contextlib.nullcontext()
     if model:
-        with patched(holding.calls, "is_busy", True):
+        with phases.new_call(model, Phase.AGREEING):
             model.begin_call()
-    return patched(thread, "step", TrainerStep(model, reads_only_loss))
+    return _inside(TrainerStep(model, reads_only_loss))
 
 
 def generate_in_turns(
@@ -85,7 +94,7 @@ def generate_in_turns(
     module = wrappers.unwrap(wrapped)
 
     def method(*args: Any, **kwargs: Any) -> object:
-        with patched(operand_log.active, "log", None):  # it would grow with each token
+        with operand_log.recording(None):  # it would grow with each token
             return split(*args, **kwargs)
 
     def enter(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
@@ -93,8 +102,8 @@ def generate_in_turns(
 
     if _is_decided(module):
         return whole(*args, **kwargs)
-    step = thread.step and thread.step._replace(generates=True)
-    with torch.no_grad(), patched(thread, "step", step):
+    step = _thread.step and _thread.step._replace(generates=True)
+    with torch.no_grad(), _inside(step):
         return wrap.run(enter, module, whole, *args, **kwargs)
 
 
@@ -103,23 +112,24 @@ def generate_in_turns(
 
 def enter_generate(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps `generate`, whose number of calls differs between the ranks."""
-    return (yield from _run_whole(args, kwargs))
+    with phases.new_call(vars(module).get(MARK), Phase.WHOLE):
+        return (yield args, kwargs)
 
 
 def enter_ddp(ddp: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps `forward` of DDP, which runs once. The turns begin at the module inside it."""
     model: WatchedModel | None = vars(ddp).get(MARK)
-    has_loop = process.turn and not holding.calls.is_busy
-    if model is None or has_loop or compat.in_backward() or not torch.is_grad_enabled():
+    if model is None or process.loop_turn or compat.in_backward() or not torch.is_grad_enabled():
         return (yield args, kwargs)
     reducer = model.reducer
     if not (isinstance(reducer, reducers.DdpReducer) and model.is_on()) or reducer.why_unknown():
         return (yield args, kwargs)
-    if holding.calls.held:  # DDP's own collectives would come with its lock taken
-        holding.release("another call")
-    if thread.step and thread.step.main is model and reducer.broadcasts_buffers():
+    if phases.of_process(Phase.HOLDING):  # DDP's own collectives would come with its lock taken
+        holding.release("another call", of_any_thread=True)
+    if _thread.step and _thread.step.main is model and reducer.broadcasts_buffers():
         meet_before_buffers(model)
-    with reducer.unarmed(), patched(thread, "wrapped", model):
+    model.script_thread = threading.get_ident()
+    with reducer.unarmed(), phases.new_call(model, Phase.IN_DDP):
         return (yield args, kwargs)
 
 
@@ -134,7 +144,7 @@ def enter_call(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
 
 def enter_forward(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps `forward`, which a script may call directly."""
-    if _is_decided(module) or thread.obstacle:
+    if _is_decided(module) or phases.of_thread(Phase.AS_SCRIPT):
         return (yield args, kwargs)
     method = yield from wrap.wrapped_method()
     # The adapter comes later, and so its wrapper is outside this one.
@@ -145,22 +155,24 @@ def enter_forward(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
 @wrap.in_graphs(enter_call)
 @wrap.in_graphs(enter_forward)
 def _enter_in_graph(module: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> object:
-    if running.call is None and (torch.is_grad_enabled() or thread.step is not None):
+    if running.call is None and (torch.is_grad_enabled() or _thread.step is not None):
         return NotImplemented
     return method(*args, **kwargs)
 
 
 def _is_decided(module: nn.Module) -> bool:
     """Returns whether the call is a part of another, or is none of the variable's business."""
-    if process.turn or process.is_verifying or running.call or thread.is_whole:
+    if process.loop_turn or process.is_verifying or running.call or compat.in_backward():
         return True
-    return vars(module).get(MARK) is None or holding.calls.is_busy or compat.in_backward()
+    return vars(module).get(MARK) is None or bool(phases.of_thread(Phase.WHOLE, *phases.BUSY))
 
 
 def _warn_if_recomputed(module: nn.Module) -> None:
     """The only call with gradients may be in the backward pass, where no turn can begin."""
     model: WatchedModel | None = vars(module).get(MARK)
-    if model is None or model.module is not module or process.turn or running.call:
+    if model is None or model.module is not module:
+        return
+    if process.loop_turn or running.turn or running.call:
         return
     if compat.in_backward() and torch.is_grad_enabled() and model.is_on():
         model.warn_of_whole(
@@ -170,28 +182,40 @@ def _warn_if_recomputed(module: nn.Module) -> None:
 
 
 def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wrapping:
+    """Runs an outermost call, in turns if it trains and otherwise whole."""
     model: WatchedModel = vars(called)[MARK]
     module = wrappers.unwrap(called)
-    if holding.calls.waiting and model.gathers:  # a release amid its collectives is too late
+    # A release in the midst of the call's own collectives would be too late.
+    if phases.of_process(Phase.HOLDING, Phase.RETURNED) and model.gathers:
         holding.release("another call")
-    if not _may_take_turns(model, kwargs):
-        return (yield from _run_whole(args, kwargs))
+    with phases.new_call(model) as state:
+        if not _may_take_turns(model, kwargs):
+            return (yield from _run_whole(state, args, kwargs))
 
-    is_wrapped = thread.wrapped is model or called is not module
-    kind, doubt = _doubt(model, module, is_wrapped, args, kwargs)
-    if doubt and kind not in model.trained_anyway and not thread.step:
-        result = yield from _run_whole(args, kwargs)
-        _watch_for_training(model, kind, doubt, result)
-        return result
+        outer = phases.of_thread(Phase.IN_DDP, Phase.AS_SCRIPT)
+        is_wrapped = called is not module or (outer is not None and outer.model is model)
+        kind, doubt = _doubt(model, module, is_wrapped, args, kwargs)
+        if doubt and kind not in model.trained_anyway and not _thread.step:
+            result = yield from _run_whole(state, args, kwargs)
+            _watch_for_training(model, kind, doubt, result)
+            return result
+        return (yield from _run_together(state, called, method, args, kwargs))
 
+
+def _run_together(
+    state: CallState, called: nn.Module, method: Method, args: Args, kwargs: Kwargs
+) -> Wrapping:
+    """Meets the other ranks, and runs the call in the way on which they agree. Collective."""
+    model: WatchedModel = vars(called)[MARK]
+    module = wrappers.unwrap(called)
     try:
-        call = begin(model, module, method, args, kwargs, thread.step)
+        call = begin(state, model, module, method, args, kwargs, _thread.step)
         if call is None:
-            return (yield from _run_whole(args, kwargs))
+            return (yield from _run_whole(state, args, kwargs))
         if isinstance(call, TurnPlan):
             _count(model, module, call)
             with head.deferring(call.heads):
-                result = yield from _run_whole(args, kwargs)
+                result = yield from _run_whole(state, args, kwargs)
             model.awaiting.add(result)
             return result
         call.is_of_wrapper = called is not module
@@ -203,7 +227,7 @@ def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wra
     else:
         _count(model, module, call.plan)
         return result
-    return (yield from _run_as_script(model, module, obstacle, args, kwargs))
+    return (yield from _run_as_script(state, model, module, obstacle, args, kwargs))
 
 
 def _count(model: WatchedModel, module: nn.Module, plan: TurnPlan) -> None:
@@ -213,22 +237,25 @@ def _count(model: WatchedModel, module: nn.Module, plan: TurnPlan) -> None:
     model.run.note_split(type(module).__name__, model.runtime.group.size)
 
 
-def _run_whole(args: Args, kwargs: Kwargs) -> Wrapping:
-    with patched(thread, "is_whole", True):
-        return (yield args, kwargs)
+def _run_whole(state: CallState, args: Args, kwargs: Kwargs) -> Wrapping:
+    state.move_to(Phase.WHOLE)
+    return (yield args, kwargs)
 
 
 def _run_as_script(
-    model: WatchedModel, module: nn.Module, obstacle: str, args: Args, kwargs: Kwargs
+    state: CallState,
+    model: WatchedModel,
+    module: nn.Module,
+    obstacle: str,
+    args: Args,
+    kwargs: Kwargs,
 ) -> Wrapping:
     """Runs a call that cannot take turns, and lets those of its backbones try."""
     count = model.planned_calls
-    is_outermost = thread.obstacle is None
+    is_outermost = phases.of_thread(Phase.AS_SCRIPT) is None
     # A turn inside a module that gathers its weights would have to gather them again.
-    is_closed = compat.is_fsdp(module)
-    with patched(thread, "obstacle", obstacle), patched(thread, "is_whole", is_closed):
-        with patched(thread, "wrapped", model):
-            result = yield args, kwargs
+    state.move_to(Phase.WHOLE if compat.is_fsdp(module) else Phase.AS_SCRIPT)
+    result = yield args, kwargs
     if is_outermost and model.planned_calls == count:
         model.warn_of_whole(f"{type(module).__name__} runs unsplit, since {obstacle}")
     return result
@@ -239,11 +266,11 @@ def _run_as_script(
 
 def _may_take_turns(model: WatchedModel, kwargs: Kwargs) -> bool:
     is_decoding = kwargs.get("past_key_values") is not None
-    if not (torch.is_grad_enabled() or (thread.step and not is_decoding)):
+    if not (torch.is_grad_enabled() or (_thread.step and not is_decoding)):
         return False
     if not model.is_on():
         return False
-    if model.adapter and vars(model.adapter).get("suspended"):  # inside `unsplit` or `generate`
+    if model.adapter and model.adapter.is_inside_unsplit:
         return False
     is_traced = torch.jit.is_tracing() or torch.compiler.is_compiling()  # type: ignore[attr-defined,no-untyped-call]
     return not (is_traced or compat.in_transform() or compat.in_forward_ad())
@@ -268,7 +295,8 @@ def _doubt(
         doubt = None if is_training else "it is in eval mode"
     else:
         doubt = "it has no trainable weight"
-    return (module, doubt), doubt
+    # Another thread may make such calls too, to evaluate while this one trains.
+    return (module, doubt, threading.get_ident()), doubt
 
 
 def _watch_for_training(model: WatchedModel, kind: object, doubt: str, result: object) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import functools
 import itertools
+import threading
 import weakref
 from collections.abc import Sequence
 from typing import Any, Protocol, TypeVar
@@ -48,6 +49,9 @@ class VariableState(Protocol):
     def threshold(self) -> int | None:
         """Returns the most tokens that fit whole, if the user has said that."""
 
+    def built_modules(self) -> list[nn.Module]:
+        """Returns the modules with submodules that this process has built, copied or loaded."""
+
     def start(self) -> dict[str, Any]:
         """Compares the ranks' variables, and returns the options for memory. Collective."""
 
@@ -75,7 +79,8 @@ class Meeting(enum.IntEnum):
 
 def models() -> list[WatchedModel]:
     """Returns those that are alive, in an order that is equal on all ranks."""
-    return list(_models.values())
+    found = (reference() for reference in _models.valuerefs())  # a copy, as threads add models
+    return [model for model in found if model]
 
 
 class WatchedModel:
@@ -89,6 +94,7 @@ class WatchedModel:
         self.reducer = Reducer()
         self.adapter: TurnAdapter | None = None
         self.line = ""  # of the latest call in the script
+        self.script_thread: int | None = None  # which trains it; see phases.py
         self.planned_calls = 0
         self.has_repeated = False  # a forward pass
         self.has_tensor_hooks = False  # as a split call has shown
@@ -164,6 +170,7 @@ class WatchedModel:
         if self.adapter is None:
             self._start()
         assert self.adapter
+        self.script_thread = threading.get_ident()
         vars(self).pop("gathers", None)
         self.adapter.is_in_zero |= self.reducer.communicates
         was_in_step, self._in_step = self._in_step, self.communicates

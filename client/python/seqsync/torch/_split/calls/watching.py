@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import inspect
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -20,9 +20,11 @@ from seqsync.torch._models.turns import wrappers
 from seqsync.torch._models.turns.adapter import can_be_called, process
 from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs
+from seqsync.torch._split import phases
 from seqsync.torch._split.backward import reducers, script_backward
 from seqsync.torch._split.calls import entry
 from seqsync.torch._split.calls.watched import MARK, VariableState, WatchedModel
+from seqsync.torch._split.phases import Phase
 
 
 def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None:
@@ -104,9 +106,12 @@ def finding_models(run: VariableState) -> Iterator[None]:
 
     A global hook would rule out the shortcuts of a split call, so each candidate gets its own.
     """
+    thread = threading.get_ident()
 
     def notice(module: nn.Module, args: Args, kwargs: Kwargs) -> None:
-        if process.turn or entry.thread.is_whole or not _is_new(module):
+        if threading.get_ident() != thread or process.loop_turn:
+            return
+        if phases.of_thread(Phase.WHOLE, *phases.PASSES) or not _is_new(module):
             return
         watch(module, run)
         if has_long_input(by_name(module.forward, args, kwargs)):
@@ -115,7 +120,7 @@ def finding_models(run: VariableState) -> Iterator[None]:
             if handle := handles.get(each):
                 handle.remove()
 
-    modules = [x for x in gc.get_objects() if issubclass(type(x), nn.Module)]
+    modules = run.built_modules()
     known = {id(x) for module in modules if vars(module).get(MARK) for x in module.modules()}
     handles = {
         x: x.register_forward_pre_hook(notice, with_kwargs=True)

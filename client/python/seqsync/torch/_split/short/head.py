@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import threading
 from collections.abc import Iterator, Sequence
 
 import torch
@@ -27,14 +28,18 @@ def _is_ordinary(layer: nn.Linear) -> bool:
 
 @contextlib.contextmanager
 def deferring(heads: Sequence[nn.Linear]) -> Iterator[None]:
+    """Has these layers return deferred logits to this thread, for the duration of the block."""
     with contextlib.ExitStack() as stack:
         for head in heads:
-            stack.enter_context(patched(head, "forward", functools.partial(_forward, head)))
+            forward = functools.partial(_forward, head, threading.get_ident())
+            stack.enter_context(patched(head, "forward", forward))
         yield
 
 
 @compat.uncompiled
-def _forward(head: nn.Linear, input: Tensor) -> Tensor:
+def _forward(head: nn.Linear, thread: int, input: Tensor) -> Tensor:
+    if threading.get_ident() != thread:
+        return nn.Linear.forward(head, input)
     weights = [head.weight] if head.bias is None else [head.weight, head.bias]
     dtype = dtype_of_linear(input, weights)
     if dtype is None or type(input) is not Tensor or not logits.rules.may_defer():

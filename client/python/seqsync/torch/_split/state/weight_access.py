@@ -25,6 +25,7 @@ from seqsync.torch._core.consistency import differences
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns import collectives
 from seqsync.torch._sharded.call import source_line
+from seqsync.torch._split import phases
 from seqsync.torch._split.turns import holding
 
 
@@ -40,8 +41,17 @@ def _watch_class(kind: type) -> None:
 
 
 def _is_from_script(trusts_frameworks: bool = True) -> bool:
-    """Its caller has been called by the property, and that by the line in question."""
-    module_name = str(sys._getframe(3).f_globals.get("__name__"))
+    """Returns whether the line that uses the attribute is the script's.
+
+    DDP, FSDP2 and ZeRO use `.data` and `.grad` to move tensors, and nothing but their module tells
+    those uses from the script's. A use that is wrongly taken for the script's costs a replay. If a
+    framework changes a value, PyTorch's count of writes shows that, or else operands.py notices
+    that the ranks or a repeat compute other numbers.
+    """
+    frame = sys._getframe()
+    while frame.f_back and frame.f_globals.get("__name__") in (__name__, _patches.__name__):
+        frame = frame.f_back
+    module_name = str(frame.f_globals.get("__name__"))
     if trusts_frameworks and module_name.startswith(collectives.OF_FRAMEWORKS):
         return False
     return not module_name.startswith(("seqsync.", *compat.COMPILER_MODULES))
@@ -63,7 +73,7 @@ _unused_gradients: weakref.WeakSet[GradientUse] = weakref.WeakSet()
 
 
 def _on_grad(p: Tensor, _: object, is_assigned: bool) -> None:
-    if not _unused_gradients or holding.calls.is_busy or compat.in_backward():
+    if not _unused_gradients or compat.in_backward() or phases.of_process(*phases.BUSY):
         return
     for use in list(_unused_gradients):
         if id(p) in use.ids and _is_from_script(trusts_frameworks=not is_assigned):
@@ -98,7 +108,7 @@ class WeightsAtCall:
         self._writes = {
             name: compat.write_count(self._weights[name]) for name in self._names.values()
         }
-        _waiting_weights.add(self)
+        _thread.waiting_weights.add(self)
 
     def note_use(self, p: Tensor, data: Tensor, is_assigned: bool) -> None:
         """Lets the other ranks go before a line that may write to `p`, if that is one of them."""
@@ -133,7 +143,6 @@ class WeightsAtCall:
 
 
 _has_written: dict[str, bool] = {}  # by a line that uses `.data`; an average only reads it
-_waiting_weights: weakref.WeakSet[WeightsAtCall] = weakref.WeakSet()
 
 
 def _digest(p: Tensor) -> int:
@@ -147,7 +156,7 @@ def _digest(p: Tensor) -> int:
 class DataWrites:
     """What the thread of a pass has done with `.data`. Each is by the id of a weight."""
 
-    thread: int
+    followed: set[int]
     aliases: dict[int, list[Tensor]] = dataclasses.field(default_factory=dict)
     assigned: set[int] = dataclasses.field(default_factory=set)
     moved: set[int] = dataclasses.field(default_factory=set)  # its memory may hold another now
@@ -166,25 +175,32 @@ class DataWrites:
             self.assigned.add(id(p))
 
 
-_passes: list[tuple[set[int], DataWrites]] = []  # the running one, and the weights that it follows
+class _Thread(threading.local):
+    def __init__(self) -> None:
+        self.passes: list[DataWrites] = []  # the running one comes last
+        self.waiting_weights: weakref.WeakSet[WeightsAtCall] = weakref.WeakSet()  # of its calls
+
+
+_thread = _Thread()
 
 
 @contextlib.contextmanager
 def following(weights: Iterable[Tensor]) -> Iterator[DataWrites]:
-    writes = DataWrites(threading.get_ident())
-    _passes.append((set(map(id, weights)), writes))
+    """Records what this thread does with `.data` of these weights during the block."""
+    writes = DataWrites(set(map(id, weights)))
+    _thread.passes.append(writes)
     try:
         yield writes
     finally:
-        _passes.pop()
+        _thread.passes.pop()
 
 
 def _on_data(p: Tensor, data: Tensor, is_assigned: bool) -> None:
-    if _passes:
-        ids, writes = _passes[-1]
-        if id(p) in ids and writes.thread == threading.get_ident() and _is_from_script():
+    if _thread.passes:
+        writes = _thread.passes[-1]
+        if id(p) in writes.followed and _is_from_script():
             writes.note(p, data, is_assigned)
-    elif _waiting_weights and not (holding.calls.is_busy or compat.in_backward()):
-        if holding.is_on_script_thread() and _is_from_script():
-            for each in list(_waiting_weights):
+    elif _thread.waiting_weights and not (phases.is_busy() or compat.in_backward()):
+        if _is_from_script():
+            for each in list(_thread.waiting_weights):
                 each.note_use(p, data, is_assigned)

@@ -9,68 +9,46 @@ The rank that has returned *holds* its group, and must let it go before such a l
 from __future__ import annotations
 
 import atexit
-import dataclasses
 import functools
-import threading
-import weakref
-from typing import Protocol
 
 from seqsync import _patches
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns import collectives
-from seqsync.torch._models.turns.adapter import process
 from seqsync.torch._sharded import operand_log
-from seqsync.torch._sharded.call import source_line
-
-
-class Waiting(Protocol):
-    """A call that has returned, and has had no backward pass."""
-
-    def release(self, cause: str | None) -> None: ...
-
-
-@dataclasses.dataclass
-class _Calls:
-    held: Waiting | None = None
-    waiting: weakref.WeakSet[Waiting] = dataclasses.field(default_factory=weakref.WeakSet)
-    thread: int | None = None  # that has made the latest call
-    is_busy: bool = False  # seqsync's own code or a pass is running
-    obstacle: str | None = None  # the first reason why the running pass cannot be a turn
-
-
-calls = _Calls()
-
-
-def release(cause: str | None = None) -> None:
-    """Lets the other ranks return from their calls. `cause` says what needs them, for the log."""
-    if calls.is_busy or not calls.waiting:
-        return
-    if cause and compat.in_backward():
-        cause += " in the backward pass"
-    elif cause:
-        cause += f" at {source_line()}"
-    for call in list(calls.waiting):
-        forget(call)
-        call.release(cause)
-
-
-def forget(call: Waiting) -> None:
-    calls.waiting.discard(call)
-    if calls.held is call:
-        calls.held = None
+from seqsync.torch._sharded.call import running, source_line
+from seqsync.torch._split import phases
+from seqsync.torch._split.phases import CallState, Phase
 
 
 @functools.cache
 def install() -> None:
+    """Watches for the lines that need the other ranks, for the rest of the process."""
     _patches.before_optimizer_step(_before_step)
     _patches.group_functions(lambda: release("a change of the process groups"))
-    atexit.register(release)  # before the jobs close, whose handler is older
+    # This runs before the jobs close, since their exit handler is older.
+    atexit.register(release, of_any_thread=True)
     collectives.watch(_before_collective)
 
 
+def release(cause: str | None = None, of_any_thread: bool = False) -> None:
+    """Lets the other ranks return from the calls that await their backward pass.
+
+    Args:
+        cause: Says what needs those ranks, for the log.
+        of_any_thread: Whether this thread goes on with the training, whichever has made the calls.
+            Otherwise it releases only its own. See Note [Threads of a call] in phases.py.
+    """
+    if phases.is_busy():
+        return
+    for call in phases.of_process(Phase.HOLDING, Phase.RETURNED):
+        if of_any_thread or call.is_on_script_thread():
+            place = "in the backward pass" if compat.in_backward() else f"at {source_line()}"
+            call.release(cause and f"{cause} {place}")
+
+
 def _before_step(optimizer: object) -> None:
-    if calls.is_busy and process.turn:
+    if phases.of_thread(*phases.PASSES):
         raise UnsupportedError(
             f"{type(optimizer).__name__} steps inside the backward pass, which runs once for each "
             "batch of a group; step it after backward()"
@@ -79,40 +57,41 @@ def _before_step(optimizer: object) -> None:
 
 
 def _before_collective() -> None:
-    if calls.is_busy:
-        if operand_log.active.log is not None and (line := collectives.line_of_script()):
-            _note_obstacle(f"the collective at {line} needs the batches of all ranks at once")
-        return
-    if compat.in_backward() or is_on_script_thread():
+    call = phases.of_thread(Phase.FORWARD)
+    if call is None:
         release("a collective")
+    elif operand_log.active.log is not None and (line := collectives.line_of_script()):
+        _note_obstacle(call, f"the collective at {line} needs the batches of all ranks at once")
 
 
 def rules_out_turns(name: str, need: str) -> bool:
-    """Returns whether a turn is running. Its call then starts again as the script's code."""
-    if not (calls.is_busy and process.turn):
+    """Returns whether this thread runs a turn. Its call then starts again as the script's code.
+
+    Args:
+        name: The function that the model has called, for the message.
+        need: Says why a turn cannot run that function.
+    """
+    call = phases.of_thread(*phases.PASSES)
+    if call is None:
         return False
     text = f"{name} at {source_line()} {need}"
     if compat.in_backward():
         raise UnsupportedError(
             f"{text}, but is in the backward pass of a turn; move it behind that"
         )
-    _note_obstacle(text)
+    _note_obstacle(call, text)
     return True
 
 
 def too_late(obstacle: str) -> UnsupportedError:
+    """Returns the error for an obstacle that appears after the first turn of a call."""
     return UnsupportedError(
         f"{obstacle}, but the model has begun to call it in the midst of a group's turns; call it "
         "for every batch, or outside the model"
     )
 
 
-def _note_obstacle(text: str) -> None:
-    if process.turn and not process.turn.is_split:  # the idle ranks would not come
+def _note_obstacle(call: CallState, text: str) -> None:
+    if running.turn and not running.turn.is_split:  # the idle ranks would not come
         raise too_late(text)
-    calls.obstacle = calls.obstacle or text
-
-
-def is_on_script_thread() -> bool:
-    """Another thread may save a checkpoint meanwhile, but cannot stop the script for a pass."""
-    return calls.thread == threading.get_ident()
+    call.obstacle = call.obstacle or text

@@ -24,14 +24,15 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.sending import contents, own_device
 from seqsync.torch._models.sending.packing import Packed, broadcast, pack
-from seqsync.torch._models.turns.adapter import Turn, naming_owner, process
+from seqsync.torch._models.turns.adapter import naming_owner
 from seqsync.torch._sharded import operand_log
-from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.call import RunningTurn
 from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._split.backward import gradients, local_gradients
 from seqsync.torch._split.backward.gradients import Grads, Outputs
 from seqsync.torch._split.calls.watched import WatchedModel
 from seqsync.torch._split.outputs.results import Results
+from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.tokens import sizes_of
 from seqsync.torch._split.state.saved import Edits, View
 from seqsync.torch._split.turns.operands import Operands
@@ -63,8 +64,14 @@ class Passes:
     is_split = True
 
     def __init__(
-        self, model: WatchedModel, request: Request, owner: int, sums_on_owner: bool
+        self,
+        state: CallState,
+        model: WatchedModel,
+        request: Request,
+        owner: int,
+        sums_on_owner: bool,
     ) -> None:
+        self._state = state
         self._model = model
         self._sums_on_owner = sums_on_owner  # see local_gradients.py
         self._request = request
@@ -78,17 +85,19 @@ class Passes:
         self._unchecked: Operands | None = None
 
     @contextlib.contextmanager
-    def _running(self) -> Iterator[None]:
+    def _running(self, phase: Phase) -> Iterator[None]:
+        """Surrounds either pass, with the weights as the owner had them at its call."""
         request = self._request
         self._put_weights_in_place()
-        running.call_line = self._model.line
-        turn = Turn(lambda _: contextlib.nullcontext(), request.module, self.is_split)
-        with patched(process, "turn", turn), request.trainable_as_at_call(), compat.outside_ddp():
-            with (
-                patched(self._runtime.weights, "unused", request.unused),
-                naming_owner(self._runtime.group, self.owner),
-            ):
-                yield
+        turn = RunningTurn(request.module, self._model.line, self.is_split, request.needs_padding)
+        with (
+            self._state.running_pass(phase, turn),
+            request.trainable_as_at_call(),
+            compat.outside_ddp(),
+            patched(self._runtime.weights, "unused", request.unused),
+            naming_owner(self._runtime.group, self.owner),
+        ):
+            yield
 
     def _put_weights_in_place(self) -> None:
         self._request.frozen.borrow(self.owner)
@@ -101,7 +110,7 @@ class Passes:
         """Runs or repeats it. Only the owner needs the result."""
         self._request.state.weights.check(self._model.line)
         run = surroundings or self._request.surroundings.run
-        with self._as_at_first(), self._running():
+        with self._as_at_first(), self._running(Phase.FORWARD):
             outcome: ForwardResult = run(self._forward)
         return outcome
 
@@ -127,11 +136,7 @@ class Passes:
         assert adapter
         sizes = sizes_of(inputs, pickled_bytes)
         earlier = weakref.ref(adapter.latest) if adapter.latest else lambda: None
-        with (
-            patched(running, "needs_padding", request.needs_padding),
-            patched(running, "has_owner", True),
-            patched(self._runtime.weights, "are_compared", request.has_compared_weights),
-        ):
+        with patched(self._runtime.weights, "are_compared", request.has_compared_weights):
             value = request.method(inputs)
         call = adapter.latest
         if call is None or call is earlier():
@@ -142,6 +147,7 @@ class Passes:
         return value
 
     def _forward(self) -> ForwardResult:
+        """Calls the model with the owner's arguments and state, and keeps the graph."""
         request = self._request
         device = request.stream_device
         parts = self._receive()
@@ -154,7 +160,7 @@ class Passes:
         watch = _Copies(copies | containers_in(inputs), arguments.tensors)
 
         log = OperandLog()
-        with request.state.installed(view) as (end, edits), patched(operand_log.active, "log", log):
+        with request.state.installed(view) as (end, edits), operand_log.recording(log):
             streams.set_states(device, random_states)
             value = self._call(inputs, len(arguments.data))
             random_states = streams.get_states(device)
@@ -255,7 +261,11 @@ class Passes:
     @contextlib.contextmanager
     def _in_backward(self, dtype: torch.dtype | None = None) -> Iterator[None]:
         surroundings = self._request.surroundings
-        with self._running(), surroundings.kernels(), default_dtype(dtype or surroundings.dtype):
+        with (
+            self._running(Phase.BACKWARD),
+            surroundings.kernels(),
+            default_dtype(dtype or surroundings.dtype),
+        ):
             yield
 
     def backward(

@@ -1,5 +1,6 @@
 """Orders the turns inside a call, which the script sees as one node of its graph.
 
+Note [Relay and replay]
 In a *relay*, a rank serves the earlier turns inside its call, and the later ones inside
 `backward()`. It returns with its own result, and the others wait until it brings the gradients:
 
@@ -16,29 +17,26 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import threading
-import weakref
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from seqsync._patches import patched
-from seqsync.errors import UnsupportedError
+from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._internals import compat
+from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Between, EarlyGradients, Grads
 from seqsync.torch._split.calls.watched import Meeting, WatchedModel
 from seqsync.torch._split.outputs import logits
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
+from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.turns import heap, holding, threads
 from seqsync.torch._split.turns.passes import ForwardResult, Passes
 from seqsync.torch._split.turns.request import Derivative, Request
 from seqsync.torch._split.turns.whole_passes import WholePasses
-
-alive: weakref.WeakSet[CallInTurns] = weakref.WeakSet()  # those that a graph refers to
 
 
 class NeedsAllBatches(Exception):  # noqa: N818
@@ -60,23 +58,25 @@ class CallInTurns:
     """The calls that the ranks of a group make at one line. Its public methods are collective.
 
     Args:
+        state: The state of the call. Its phase says whether to begin with a relay or a replay.
         model: The called model.
         request: This rank's call.
         plan: Has the order of the turns.
         number: Equal on all ranks.
-        is_relayed: Whether to try a relay.
         sums_on_owner: Whether each rank is to get the gradients of its own batch.
     """
 
     def __init__(
         self,
+        state: CallState,
         model: WatchedModel,
         request: Request,
         plan: TurnPlan,
         number: int,
-        is_relayed: bool,
         sums_on_owner: bool,
     ) -> None:
+        self.state = state
+        state.on_release(self._release)
         self.model = model
         self.sums_on_owner = sums_on_owner
         self.inner_outputs = InnerOutputs()
@@ -85,11 +85,10 @@ class CallInTurns:
         self.wish: Wish | None = None
         self._request = request
         self._number = number
-        self._is_relayed = is_relayed and request.has_gradients
         self.plan = plan
-        self._turns = [Passes(model, request, owner, sums_on_owner) for owner in plan.owners]
+        self._turns = [Passes(state, model, request, owner, sums_on_owner) for owner in plan.owners]
         if plan.whole:
-            self._turns.append(WholePasses(model, request, plan))
+            self._turns.append(WholePasses(state, model, request, plan))
         self._unstarted = self._turns.copy()
         self._due: list[Passes] = []  # for a backward pass, the next one last
         self._outcome: ForwardResult | None = None
@@ -98,28 +97,45 @@ class CallInTurns:
         self._own_streams: list[Any] = []  # the script's, while turns run
         self._input_grads: Grads = []
 
+    @property
+    def _is_relayed(self) -> bool:
+        return self.state.phase is Phase.RELAY
+
     @contextlib.contextmanager
     def _computing(self) -> Iterator[None]:
         """Surrounds the turns that interrupt this rank's script."""
         request = self._request
         self._own_streams = streams.get_states(request.stream_device)
         try:
-            with patched(holding.calls, "is_busy", True):
-                yield
+            yield
         except NeedsAllBatches:
+            self.state.move_to(Phase.NEW)
             raise
         except BaseException as error:
             request.runtime.jobs.abort(error)  # or the other ranks would wait for this one
-            self._is_relayed = False
-            self._unstarted = []
-            self._due = []
+            self.state.move_to(Phase.ENDED)
             raise
         finally:
             request.frozen.give_back()
             streams.set_states(request.stream_device, self._own_streams)
 
+    @contextlib.contextmanager
+    def _resumed(self) -> Iterator[None]:
+        """Interrupts the script after the call has returned. Afterwards, no rank is held."""
+        state = self.state
+        if state.phase is Phase.ENDED:
+            raise Error(f"a turn of the call at {self.model.line} has failed; call the model again")
+        state.move_to(Phase.RELAY if state.phase is Phase.HOLDING else Phase.REPLAY)
+        with state.joined(), self._computing():
+            yield
+        state.move_to(Phase.RELEASED)
+
     def _on_worker(self, function: Any, *args: object) -> Any:
-        return threads.on_worker(self._request.stream_device, functools.partial(function, *args))
+        def task() -> Any:
+            with self.state.joined():
+                return function(*args)
+
+        return threads.on_worker(self._request.stream_device, task)
 
     # The script's call
 
@@ -140,12 +156,9 @@ class CallInTurns:
         self._early.before_return()
         self.model.reducer.before_return()
         self.model.holds.begin()
-        holding.calls.waiting.add(self)
-        holding.calls.thread = threading.get_ident()
-        if self._is_relayed:
-            holding.calls.held = self
+        self.state.move_to(Phase.HOLDING if self._is_relayed else Phase.RETURNED)
         if not is_differentiable:
-            holding.release()
+            self._release(None)
         return value
 
     def _advance(self) -> None:
@@ -156,16 +169,17 @@ class CallInTurns:
         is_first = len(self._unstarted) == len(self._turns)
         turn = self._unstarted.pop(0 if self._is_relayed else -1)
         self._due.append(turn)
-        holding.calls.obstacle = None
+        self.state.obstacle = None
         is_timed = turn.is_own and turn.is_split
         with self.model.holds.timing_forward() if is_timed else contextlib.nullcontext():
             outcome = turn.forward()
-        if obstacle := holding.calls.obstacle:
+        if obstacle := self.state.obstacle:
             self._give_up(obstacle, is_first)
         if turn.is_own:
             self._outcome = outcome
 
     def _give_up(self, text: str, is_first: bool) -> None:
+        """Ends the turns at an obstacle. After the first turn, the call cannot start again."""
         if not is_first or self._request.is_derivative:
             raise holding.too_late(text)
         self._on_worker(functools.partial(self._due.pop().drop_graph, is_checked=False))
@@ -176,6 +190,7 @@ class CallInTurns:
             self._advance()
 
     def _give_to_script(self) -> tuple[Any, bool]:
+        """Applies this rank's own pass. Returns its value, and whether that needs a gradient."""
         request = self._request
         outcome, self._outcome = self._outcome, None
         assert outcome
@@ -192,8 +207,6 @@ class CallInTurns:
                 request.argument_tensors[position].copy_(x)
             request.forget_script()
             self.model.changing[request.module] = request.state.changing()
-        if request.has_gradients:
-            alive.add(self)
         return value, any(x.requires_grad for x in tensors)
 
     @property
@@ -206,37 +219,38 @@ class CallInTurns:
         """Waits for the owners of the running turns. Returns whether all bring gradients."""
         answers = self.model.meet(Meeting.HOLDER, self._number, releases, between)
         if any(releases for releases, *_ in answers):
-            self._is_relayed = False
+            self.state.move_to(Phase.REPLAY)
             self._finish_forward_passes()
         elif self._own_turn in self._unstarted:
             self._early.before_early_turn(Between(max(between for _, between, *_ in answers)))
         return self._is_relayed
 
-    def release(self, cause: str | None) -> None:
+    def _release(self, cause: str | None) -> None:
         """Turns a relay into a replay, since this rank's script needs the others."""
         if cause:
             self.model.note_wait(cause)
-        if self._is_relayed:
-            with self._computing():
+        if self.state.phase is Phase.HOLDING:
+            with self._resumed():
                 self._on_worker(self._vote, True)
+        elif self.state.phase is Phase.RETURNED:
+            self.state.move_to(Phase.RELEASED)
 
     # The script's backward pass
 
     def before_backward(self) -> None:
         """Precedes the first node of a pass that will accumulate gradients through this call."""
-        if self not in holding.calls.waiting and self._early.expected is None:
+        if self.state.phase is Phase.RELEASED and self._early.expected is None:
             return
         self._between = self._early.before_backward()
         if self._early.has_lost_some(self._between):
-            with self._computing():
+            with self._resumed():
                 raise UnsupportedError(
                     f"some ranks clear or use the gradients between the call at {self.model.line} "
                     "and backward(), and others do not; do that on all ranks, or before the call"
                 )
         self._early.expected = None
         if self._between is Between.CHANGES:
-            holding.forget(self)
-            self.release(f"a use of the gradients after the call at {self.model.line}")
+            self._release(f"a use of the gradients after the call at {self.model.line}")
 
     def backward(self, grads: Grads) -> Grads:
         """Serves all remaining turns, and returns the gradients of this rank's inputs."""
@@ -250,30 +264,30 @@ class CallInTurns:
         if not wish.accumulates:
             return self._differentiate(grads, wish)
         self.model.holds.end()
-        is_held = holding.calls.held is self
-        holding.forget(self)
-        if not is_held and holding.calls.held:
+        if self.state.phase is not Phase.HOLDING and phases.of_process(Phase.HOLDING):
             holding.release("the backward pass of another call")
         wish.unfinished.discard(self)
         if self.is_of_wrapper and (scale := self.model.reducer.scale()) != 1:
             grads = [None if grad is None else grad * scale for grad in grads]
         only = None if wish.weights is None else list(wish.weights)
-        with self._computing():
+        with self._resumed():
             self._on_worker(self._serve_all, grads, only, not wish.unfinished)
         if not wish.unfinished:
             self.model.end_step()
-        self._is_relayed = False
         self._due = self._turns[::-1]  # for `retain_graph`
         input_grads, self._input_grads = self._input_grads, []
         return input_grads
 
     def _serve_all(self, grads: Grads, only: list[int] | None, is_last: bool) -> None:
+        """Goes on with the relay while every owner brings its gradients, and replays the rest."""
         between = self._between
         while self._is_relayed and self._due and self._vote(between=between):
             between = Between.NOTHING
             self._serve(grads, only, is_last)
             if self._unstarted:
                 self._advance()
+        if self._is_relayed:
+            self.state.move_to(Phase.REPLAY)
         if self._due:
             self.model.meet_for_backward(self._number)
         while self._due:
@@ -306,13 +320,16 @@ class CallInTurns:
         inputs = len(self._request.differentiable)
         derivative = Derivative(grads, list(weights), inputs, wish.creates_graph)
         request = self._request.with_derivative(derivative)
-        with self._computing():
+        with self._resumed():
             number = self.model.next_number(Meeting.DERIVATIVE, self._number)
             self._on_worker(self._due[-1].drop_graph)
-        call = CallInTurns(self.model, request, self.plan, number, False, self.sums_on_owner)
-        with call._computing():
-            self._on_worker(call._finish_forward_passes)
-        found, _ = call._give_to_script()
+        with phases.new_call(self.model, Phase.AGREEING) as state:
+            state.move_to(Phase.REPLAY)
+            call = CallInTurns(state, self.model, request, self.plan, number, self.sums_on_owner)
+            with call._computing():
+                call._on_worker(call._finish_forward_passes)
+            found, _ = call._give_to_script()
+            state.move_to(Phase.RELEASED)
         for p, grad in zip(weights.values(), found[inputs:], strict=True):
             if grad is not None:
                 wish.found[id(p)] = grad + wish.found[id(p)] if id(p) in wish.found else grad
@@ -348,6 +365,6 @@ class _Node(torch.autograd.Function):
         pairs = zip(grads, ctx.is_differentiable, strict=True)
         input_grads = call.backward([grad for grad, is_used in pairs if is_used])
         if ctx.call_in_turns is None:  # plans must not depend on the garbage collector
-            alive.discard(call)
+            call.state.move_to(Phase.ENDED)
         are_needed = zip(input_grads, ctx.needs_input_grad[3:], strict=True)
         return None, None, None, *(grad if is_needed else None for grad, is_needed in are_needed)

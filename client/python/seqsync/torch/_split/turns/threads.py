@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import copy
 import os
 import queue
 import threading
@@ -17,7 +18,6 @@ from typing import Any, TypeVar
 
 import torch
 
-from seqsync._patches import patched
 from seqsync.torch._internals import compat
 
 T = TypeVar("T")
@@ -105,8 +105,9 @@ class Surroundings:
         if self._saving_hooks is None:
             return self.run(function)
         offloading = torch.autograd.graph.save_on_cpu()  # which such hooks usually do
-        with patched(self, "_saving_hooks", (offloading.pack_hook, offloading.unpack_hook)):
-            return self.run(function)
+        unobserved = copy.copy(self)
+        unobserved._saving_hooks = offloading.pack_hook, offloading.unpack_hook
+        return unobserved.run(function)
 
     def run(self, function: Callable[[], T]) -> T:
         """Calls `function` inside those blocks. The script's own thread is still in them."""

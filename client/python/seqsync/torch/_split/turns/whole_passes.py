@@ -21,6 +21,7 @@ from torch import Tensor
 from seqsync.torch._models.sending.packing import Packed
 from seqsync.torch._split.backward.gradients import Grads
 from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.phases import CallState
 from seqsync.torch._split.short import head
 from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.turns.passes import ForwardResult, Graph, Passes
@@ -52,10 +53,13 @@ class WholePasses(Passes):
 
     is_split = False
 
-    def __init__(self, model: WatchedModel, request: Request, plan: TurnPlan) -> None:
+    def __init__(
+        self, state: CallState, model: WatchedModel, request: Request, plan: TurnPlan
+    ) -> None:
         rank = request.runtime.group.rank
         self._shortest = plan.whole[-1]
-        super().__init__(model, request, rank if rank in plan.whole else self._shortest, False)
+        owner = rank if rank in plan.whole else self._shortest
+        super().__init__(state, model, request, owner, sums_on_owner=False)
         self._group = _Alone()
         self._heads = plan.heads
         self._all_take_part = model.communicates

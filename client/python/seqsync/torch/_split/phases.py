@@ -1,0 +1,203 @@
+"""Says what each call of a watched model is doing, and which threads take part in it.
+
+Every such call has a `CallState` with one `Phase`. docs/development/architecture.md draws the
+transitions between the phases, and a test compares that drawing with `TRANSITIONS`.
+
+Note [Threads of a call]
+seqsync's patches are process-wide. They also see the collectives, model calls and backward passes
+of the script's other threads, such as one that saves a checkpoint. Those must behave as in the
+plain run. So a patch never asks what the process is doing, but only what its own thread is doing.
+Three kinds of threads can take part in a call:
+
+- the *script's thread*, which has made the call, or has later begun its backward pass
+- a thread of autograd, while it runs a backward pass for the script's thread
+- seqsync's worker thread, while one of the other two waits for it (turns/threads.py)
+
+A turn never uses autograd's threads, since each of its passes turns them off.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+
+import torch
+
+from seqsync.errors import Error
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded.call import RunningTurn, running
+
+
+class Phase(enum.Enum):
+    """A phase says what a call is doing on this rank."""
+
+    NEW = enum.auto()  # its route has not been chosen yet
+    IN_DDP = enum.auto()  # it is a call of DDP, whose module has a call of its own
+    WHOLE = enum.auto()  # it runs unsplit, and so do all calls inside it
+    AS_SCRIPT = enum.auto()  # it runs unsplit, but the calls of its backbones may take turns
+    AGREEING = enum.auto()  # the ranks meet, and plan the turns
+    RELAY = enum.auto()  # it is between two passes of a relay (turns/relay.py)
+    REPLAY = enum.auto()  # it is between two passes of a replay
+    FORWARD = enum.auto()  # the forward pass of a turn is running
+    BACKWARD = enum.auto()  # the backward pass of a turn is running
+    HOLDING = enum.auto()  # it has returned to the script, and the other ranks wait for this one
+    RETURNED = enum.auto()  # it has returned on all ranks, and a relay would still have worked
+    RELEASED = enum.auto()  # it has returned on all ranks, and its backward pass needs a replay
+    ENDED = enum.auto()  # no further pass of it can run
+
+
+# The phases that may follow each phase. In addition, a call may end in any phase.
+TRANSITIONS = {
+    Phase.NEW: {Phase.IN_DDP, Phase.WHOLE, Phase.AS_SCRIPT, Phase.AGREEING},
+    Phase.AGREEING: {Phase.WHOLE, Phase.AS_SCRIPT, Phase.RELAY, Phase.REPLAY},
+    Phase.RELAY: {Phase.FORWARD, Phase.BACKWARD, Phase.REPLAY, Phase.HOLDING, Phase.NEW},
+    Phase.REPLAY: {Phase.FORWARD, Phase.BACKWARD, Phase.RETURNED, Phase.RELEASED, Phase.NEW},
+    Phase.FORWARD: {Phase.RELAY, Phase.REPLAY},
+    Phase.BACKWARD: {Phase.RELAY, Phase.REPLAY},
+    Phase.HOLDING: {Phase.RELAY},
+    Phase.RETURNED: {Phase.REPLAY, Phase.RELEASED},
+    Phase.RELEASED: {Phase.REPLAY},
+}
+
+PASSES = Phase.FORWARD, Phase.BACKWARD
+# In these phases, seqsync has interrupted the script.
+BUSY = Phase.AGREEING, Phase.RELAY, Phase.REPLAY, *PASSES
+# In these, the script runs, and its graph may have a node for the call.
+AWAITING_BACKWARD = Phase.HOLDING, Phase.RETURNED, Phase.RELEASED
+
+Release = Callable[[str | None], None]
+
+
+class _Thread(threading.local):
+    calls: tuple[CallState, ...] = ()  # that this thread is inside, the innermost last
+
+
+_thread = _Thread()
+_calls: weakref.WeakValueDictionary[int, CallState] = weakref.WeakValueDictionary()
+_holders: dict[CallState, Release | None] = {}  # keeps them alive, since other ranks wait for them
+_threads_in_backward: set[int] = set()
+
+
+class CallState:
+    """Holds the phase and the threads of one call. See Note [Threads of a call].
+
+    Args:
+        model: The `WatchedModel` that the script has called.
+    """
+
+    def __init__(self, model: object) -> None:
+        self.model = model
+        self.script_thread = threading.get_ident()
+        self.obstacle: str | None = None  # the first reason why the running pass cannot be a turn
+        self._phase = Phase.NEW
+        self._release: Callable[[], Release | None] = lambda: None
+        _calls[id(self)] = self
+
+    @property
+    def phase(self) -> Phase:
+        return self._phase
+
+    def move_to(self, phase: Phase) -> None:
+        """Changes the phase, or raises if `TRANSITIONS` does not allow that."""
+        if phase is not Phase.ENDED and phase not in TRANSITIONS.get(self._phase, ()):
+            raise Error(
+                f"a split call cannot go from the phase {self._phase.name} to {phase.name}; unless "
+                "two threads train the model at once, this is a fault in seqsync"
+            )
+        self._phase = phase
+        if phase is Phase.HOLDING:
+            _holders[self] = self._release()
+        else:
+            _holders.pop(self, None)
+
+    @contextlib.contextmanager
+    def joined(self) -> Iterator[None]:
+        """Makes this thread take part in the call for the duration of the block."""
+        outer = _thread.calls
+        _thread.calls = *outer, self
+        try:
+            yield
+        finally:
+            _thread.calls = outer
+
+    @contextlib.contextmanager
+    def running_pass(self, phase: Phase, turn: RunningTurn) -> Iterator[None]:
+        """Surrounds one pass of a turn, and tells the lower layers on this thread of it."""
+        between_passes = self._phase
+        self.move_to(phase)
+        running.turn = turn
+        try:
+            with torch.autograd.set_multithreading_enabled(False):
+                yield
+        finally:
+            running.turn = None
+            if self._phase is phase:  # an interrupt on another thread may have ended the call
+                self.move_to(between_passes)
+
+    def is_on_script_thread(self) -> bool:
+        """Returns whether this is the script's thread, or one of autograd that works for it."""
+        thread = threading.get_ident()
+        if thread == self.script_thread:
+            return True
+        is_of_autograd = compat.in_backward() and thread not in _threads_in_backward
+        return is_of_autograd and self.script_thread in _threads_in_backward
+
+    def on_release(self, method: Release) -> None:
+        """Sets the method that `release` calls. It is held weakly, so a graph can be freed."""
+        self._release = weakref.WeakMethod(method)
+
+    def release(self, cause: str | None) -> None:
+        """Lets the other ranks return from the call, because the script needs them."""
+        if method := self._release():
+            method(cause)
+
+
+@contextlib.contextmanager
+def new_call(model: object, phase: Phase = Phase.NEW) -> Iterator[CallState]:
+    """Begins a call on this thread. It ends with the block, unless it awaits a backward pass."""
+    call = CallState(model)
+    if phase is not Phase.NEW:
+        call.move_to(phase)
+    try:
+        with call.joined():
+            yield call
+    finally:
+        if call.phase not in AWAITING_BACKWARD:
+            call.move_to(Phase.ENDED)
+
+
+def of_thread(*phases: Phase) -> CallState | None:
+    """Returns the innermost call that this thread is inside, and that has one of `phases`."""
+    for call in reversed(_thread.calls):
+        if call.phase in phases:
+            return call
+    return None
+
+
+def is_busy() -> bool:
+    """Returns whether this thread runs a turn or seqsync's own code, and not the script."""
+    return of_thread(*BUSY) is not None
+
+
+def of_process(*phases: Phase) -> list[CallState]:
+    """Returns the calls of all threads that have one of `phases`, the oldest first."""
+    calls = (reference() for reference in _calls.valuerefs())  # a copy, as threads add calls
+    return [call for call in calls if call and call.phase in phases]
+
+
+@contextlib.contextmanager
+def script_backward() -> Iterator[None]:
+    """Notes that this thread has begun a backward pass, which autograd's threads may run."""
+    _threads_in_backward.add(threading.get_ident())
+    try:
+        yield
+    finally:
+        _threads_in_backward.discard(threading.get_ident())
+
+
+def is_in_backward() -> bool:
+    """Returns whether this thread is inside `script_backward`, or runs a node of any pass."""
+    return compat.in_backward() or threading.get_ident() in _threads_in_backward

@@ -1,0 +1,37 @@
+"""The phases of a call follow the drawing in the manual, and belong to the threads of that call."""
+
+import itertools
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import seqsync
+from seqsync.torch._split import phases
+from seqsync.torch._split.phases import Phase
+
+PAGE = Path(__file__).parents[3] / "docs/development/architecture.md"
+
+
+def test_exactly_the_drawn_transitions_are_allowed():
+    drawn = set(re.findall(r"^ +([A-Z_]+) --> ([A-Z_]+)", PAGE.read_text(), re.M))
+    for old, new in itertools.product(Phase, Phase):
+        call = phases.CallState(None)
+        call._phase = old
+        if new is Phase.ENDED or (old.name, new.name) in drawn:
+            call.move_to(new)
+            assert call.phase is new
+        else:
+            with pytest.raises(seqsync.Error, match=f"from the phase {old.name} to {new.name}"):
+                call.move_to(new)
+        call.move_to(Phase.ENDED)
+
+
+def test_a_thread_takes_part_only_while_it_has_joined():
+    with ThreadPoolExecutor(1) as pool, phases.new_call(None, Phase.AGREEING) as call:
+        assert phases.is_busy() and call.is_on_script_thread()
+        assert pool.submit(call.joined()(phases.is_busy)).result()
+        assert not pool.submit(phases.is_busy).result()
+        assert not pool.submit(call.is_on_script_thread).result()
+    assert call.phase is Phase.ENDED and not phases.is_busy()
