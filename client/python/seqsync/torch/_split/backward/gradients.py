@@ -37,7 +37,10 @@ class _Handle(torch.autograd.Function):
 
 
 class Outputs:
-    """The ends of a graph. It keeps their shapes, but not their values."""
+    """Stands for the outputs of a graph until its backward pass.
+
+    It keeps their shapes but not their values, so that their memory can be freed.
+    """
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._given: list[list[Tensor]] = [[] for _ in tensors]
@@ -48,6 +51,7 @@ class Outputs:
         self.handles: list[Tensor] = [compat.raw_apply(_Handle)(*pair) for pair in pairs]
 
     def zero(self, position: int) -> Tensor:
+        """Returns a gradient of zeros for the output at `position`."""
         return self._zeros[position].contiguous()
 
     def zeros(self) -> list[Tensor]:
@@ -69,6 +73,7 @@ def nodes_of(roots: Iterable[Any]) -> set[Node]:
 
 
 def nodes_from(first: Iterable[Node | None]) -> set[Node]:
+    """Returns the nodes in `first`, and all nodes that a backward pass reaches from them."""
     found = set()
     pending = list(first)
     while pending:
@@ -87,7 +92,7 @@ def _node(x: Any) -> Any:
 
 
 def leaves_of(nodes: Iterable[Any]) -> dict[Node, Tensor]:
-    """Returns those of `nodes` that accumulate a gradient, each with its tensor."""
+    """Returns the `nodes` that accumulate a gradient, each with its tensor."""
     return {node: node.variable for node in nodes if type(node).__name__ == "AccumulateGrad"}
 
 
@@ -122,7 +127,7 @@ def at_leaves(change: Callable[[Tensor, Tensor], Tensor | None]) -> Iterator[Non
 
 
 class Between(enum.IntEnum):
-    """What a script does with `.grad` between a call and `backward()`."""
+    """Says what a script does with `.grad` between a call and `backward()`."""
 
     NOTHING = 0
     CLEARS = 1
@@ -151,6 +156,7 @@ class EarlyGradients:
         self._use: GradientUse | None = None
 
     def before_early_turn(self, between: Between) -> None:
+        """Clears the old gradients now, if the first owner's script has cleared its own."""
         if self.expected is None:
             self.expected = between
             for p in self._find_weights() if between is Between.CLEARS else ():
@@ -158,6 +164,7 @@ class EarlyGradients:
                 p.grad = None
 
     def before_return(self) -> None:
+        """Hides the gradients that the script would clear, and begins to watch the others."""
         self._weights = self._find_weights()
         if self.expected is Between.CLEARS:
             self._hidden = [(p, p.grad) for p in self._weights if p.grad is not None]

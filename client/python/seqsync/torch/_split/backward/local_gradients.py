@@ -46,15 +46,16 @@ class LocalGradients:
 
     @property
     def must_be_own(self) -> bool:
+        """Says whether the gradients of each turn must be summed on its owner."""
         return self._is_first_time or self._are_used
 
     def after_backward(self, are_mixed: bool) -> None:
-        """Follows a backward pass that has left them without an average."""
+        """Begins to watch the gradients, which a backward pass has left without an average."""
         self.are_mixed |= are_mixed
         self._use = GradientUse(self._find_weights())
 
     def end(self) -> None:
-        """They have been averaged, cleared or applied."""
+        """Stops watching the gradients, since they have been averaged, cleared or applied."""
         self._is_first_time &= self._use is None
         self.are_mixed = False
         self._use = None
@@ -71,7 +72,10 @@ class LocalGradients:
             self.end()
 
     def before_step(self, stepped: Iterable[int]) -> None:
-        """`stepped` has the ids of an optimizer's weights."""
+        """Counts an optimizer's step as a use of the gradients.
+
+        `stepped` has the ids of that optimizer's weights.
+        """
         use = self._use
         if not (use and use.ids.intersection(stepped)):
             return

@@ -30,7 +30,10 @@ from seqsync.torch._split.turns import holding
 
 
 class Reducer:
-    """For a model without a wrapper, whose gradients FSDP2 or the script averages."""
+    """Connects the backward passes of the turns to whatever averages the gradients.
+
+    This base class serves a model without a wrapper, whose gradients FSDP2 or the script averages.
+    """
 
     communicates = False  # in every backward pass, between all ranks
     must_be_called = False  # a call that goes around the wrapper is not a usual training call
@@ -45,10 +48,13 @@ class Reducer:
         """Raises unless the wrapper averages over all ranks."""
 
     def before_return(self) -> None:
-        """Ends a call in turns."""
+        """Notes the wrapper's state just before a call in turns returns to the script."""
 
     def begin(self, outside: dict[Node, Tensor]) -> None:
-        """Precedes the script's backward pass, which also reaches these weights of the model."""
+        """Prepares for the script's backward pass.
+
+        `outside` has the weights of the model that this pass also reaches outside the call.
+        """
 
     def will_average(self) -> bool:
         """Returns whether the wrapper averages the gradients in the next backward pass."""
@@ -63,7 +69,7 @@ class Reducer:
         loss.backward()
 
     def end(self) -> None:
-        """Follows the script's backward pass, if an average was due."""
+        """Completes the average after the script's backward pass, if one was due."""
 
     def scale(self) -> float:
         """Returns the factor that the wrapper would apply to the gradients of the outputs."""
@@ -71,7 +77,10 @@ class Reducer:
 
 
 class DdpReducer(Reducer):
-    """DDP's own reducer is armed by a forward pass, and would average the first turn alone."""
+    """Has DDP accumulate over the turns, and average once in the last one.
+
+    DDP's own reducer is armed by a forward pass, and would average the first turn alone.
+    """
 
     must_be_called = True
 
@@ -91,7 +100,7 @@ class DdpReducer(Reducer):
 
     @contextlib.contextmanager
     def unarmed(self) -> Iterator[None]:
-        """Surrounds a call of DDP with gradients."""
+        """Keeps a call of DDP from arming its reducer, and notes whether an average is due."""
         ddp: Any = self._ddp()
         # A static graph would count the passes of all turns in the first step, and then expect as
         # many gradients while it averages. The dynamic one has the same results.
@@ -127,6 +136,7 @@ class DdpReducer(Reducer):
         self._stamps = stamps_of(self.weights())
 
     def broadcasts_buffers(self) -> bool:
+        """Returns whether DDP's next call begins with a broadcast of its buffers."""
         ddp: Any = self._ddp()
         return bool(ddp.will_sync_module_buffers())
 
@@ -145,10 +155,14 @@ class DdpReducer(Reducer):
         return self.is_due or bool(getattr(self._ddp(), "require_backward_grad_sync", False))
 
     def can_end_in(self, loss: Tensor) -> bool:
-        """DDP needs exactly one gradient for each weight. A reentrant checkpoint hides its own."""
+        """Returns whether DDP can average during the backward pass of `loss`.
+
+        DDP needs exactly one gradient for each weight. A reentrant checkpoint hides its own.
+        """
         return self.is_due and self.may_overlap and self.are_all_in(leaves_of(nodes_of([loss])))
 
     def are_all_in(self, leaves: dict[Node, Tensor]) -> bool:
+        """Returns whether `leaves` has every weight that DDP averages."""
         weights = set(map(id, self.weights()))
         return bool(weights) and weights.issubset(map(id, leaves.values()))
 
@@ -159,7 +173,7 @@ class DdpReducer(Reducer):
             loss.backward()
 
     def end(self) -> None:
-        """Averages what no turn has."""
+        """Averages the gradients in a pass of their own, unless the last turn has done so."""
         ddp = self._ddp()
         weights = self.weights()
         have_changed = list(map(operator.ne, stamps_of(weights), self._stamps))
@@ -196,7 +210,10 @@ class DdpReducer(Reducer):
 
 
 class DeepSpeedReducer(Reducer):
-    """The script's `engine.backward` has scaled the gradients, and ends the last pass."""
+    """Passes each turn to DeepSpeed's engine, as one step of its gradient accumulation.
+
+    The script's `engine.backward` has scaled the gradients, and ends the last pass.
+    """
 
     communicates = True
     must_be_called = True
@@ -262,6 +279,8 @@ class DeepSpeedReducer(Reducer):
 
 
 class ColossalReducer(Reducer):
+    """Passes each turn to ColossalAI's ZeRO optimizer, which reduces its gradients at once."""
+
     communicates = True
 
     def __init__(self, optimizer: Any) -> None:
@@ -276,7 +295,10 @@ class ColossalReducer(Reducer):
 
 
 def _release_before_clearing(optimizer: object) -> None:
-    """Such an optimizer keeps the gradients of the earlier turns where they cannot be hidden."""
+    """Has the `zero_grad` of a ZeRO optimizer turn a relay into a replay.
+
+    Such an optimizer keeps the gradients of the earlier turns where they cannot be hidden.
+    """
     if optimizer is not None:
         _patches.zero_grad(optimizer, lambda: holding.release("optimizer.zero_grad()"))
 
@@ -290,7 +312,11 @@ def _check_ranks(wrapper: str, ranks: int, world_size: int) -> None:
 
 
 class FsdpOptions:
-    """Those at a call. In a relay, only some ranks have seen what the script sets after it."""
+    """Saves FSDP2's options for the backward pass, as they are at a call.
+
+    In a relay, only some ranks have seen what the script sets after the call, but all must make the
+    same collectives.
+    """
 
     _NAMES = "reduce_grads", "all_reduce_grads", "reshard_after_backward"
 
@@ -303,6 +329,7 @@ class FsdpOptions:
 
     @contextlib.contextmanager
     def restored(self) -> Iterator[None]:
+        """Puts the saved options in force for the duration of the block."""
         with contextlib.ExitStack() as stack:
             for group, name, value in self._values:
                 stack.enter_context(patched(group, name, value))

@@ -30,13 +30,17 @@ from seqsync.torch._split.turns.relay import CallInTurns, Wish
 
 @functools.cache
 def install() -> None:
+    """Patches autograd, the optimizers and DDP's reducer for the rest of the process."""
     _patches.script_backward(compat.uncompiled(_run, recursive=False))
     _patches.before_optimizer_step(_before_step, after_closure=True)
     _patches.ddp_arming(torch.distributed.Reducer, _takes_over_arming)  # type: ignore[attr-defined]
 
 
 def _takes_over_arming(native: object) -> bool:
-    """Armed now, DDP would average the first turn of the coming backward pass alone."""
+    """Returns whether seqsync will arm this reducer of DDP later, in the script's place.
+
+    If it were armed now, DDP would average only the first turn of the coming backward pass.
+    """
     awaiting = {call.model for call in phases.of_process(*phases.AWAITING_BACKWARD)}
     reducers = [model.reducer for model in watched.models() if model in awaiting]
     return any(x.takes_over_arming(native) for x in reducers if isinstance(x, DdpReducer))
@@ -61,7 +65,10 @@ def _run_for_script(
     *args: Any,
     **kwargs: Any,
 ) -> Any:
-    """`args` has `allow_unused` for `torch.autograd.grad`."""
+    """Runs a backward pass of the script, after telling the calls in its graph what it wants.
+
+    `args` has `allow_unused` for `torch.autograd.grad`.
+    """
     run = functools.partial(engine, roots, grads, retains_graph, creates_graph)
     models = watched.models()
     if not _concerns_turns(models):
@@ -128,7 +135,10 @@ def _check(
 
 
 def _tell_calls(calls: list[CallInTurns], inputs: Sequence[Any], wish: Wish) -> list[Tensor]:
-    """Returns the further inputs without which the pass would not run their nodes."""
+    """Gives each call its `wish`.
+
+    It returns the further inputs without which the pass would not run the nodes of the calls.
+    """
     anchors = []
     for model in {call.model for call in calls}:
         own = {call for call in calls if call.model is model}

@@ -35,7 +35,7 @@ CHECKPOINTED = "it is checkpointed as a whole; checkpoint its layers"
 
 
 class TrainerStep(NamedTuple):
-    """A trainer's code in which all ranks are expected to make the same calls."""
+    """Describes a part of a trainer in which all ranks are expected to make the same calls."""
 
     main: WatchedModel | None  # the ranks meet there to find out whether they do
     reads_only_loss: bool
@@ -43,7 +43,7 @@ class TrainerStep(NamedTuple):
 
 
 class _Offer(NamedTuple):
-    """What a rank tells the others of its call."""
+    """Holds the numbers that a rank tells the others of its call."""
 
     size: int  # of its arguments in bytes: 0 if it is not worth a turn, -1 if they cannot be sent
     kind: int
@@ -61,11 +61,11 @@ class _Offer(NamedTuple):
 
 
 class ObstacleError(Exception):
-    """The call cannot take turns, on any rank."""
+    """Says that the call cannot take turns. All ranks raise it."""
 
 
 class _AloneError(Exception):
-    """Other ranks do not make the call."""
+    """Says that other ranks do not make the call."""
 
 
 def begin(
@@ -115,7 +115,7 @@ def meet_before_buffers(model: WatchedModel) -> None:
 
 
 def _obstacle(model: WatchedModel, module: nn.Module) -> str | None:
-    """Returns a reason that is known in advance, and equal on all ranks."""
+    """Returns why the call cannot take turns, if all ranks know that without a meeting."""
     if _is_redirected(module):
         return "its step calls no module with a stack of layers"
     if compat.in_checkpoint():
@@ -139,10 +139,12 @@ def _is_redirected(module: nn.Module) -> bool:
 
 
 def is_lazy(module: nn.Module) -> bool:
+    """Returns whether `module` has a lazy layer, whose first call creates its weights."""
     return any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers())))
 
 
 def _kind_of(module: nn.Module, *details: object) -> int:
+    """Returns a checksum by which the ranks find out whether they make the same kind of call."""
     return zlib.crc32(repr((type(module).__name__, *details)).encode())
 
 
@@ -229,7 +231,7 @@ def _agree(
 
 
 def _are_worth_turns(model: WatchedModel, offers: Sequence[_Offer]) -> bool:
-    """Raises if the calls cannot take turns."""
+    """Returns whether any rank's call is large enough, or raises if none can take a turn."""
     if min(x.size for x in offers) < 0:
         raise ObstacleError("an argument of another rank cannot be copied between ranks")
     if torch.is_grad_enabled() and len({x.has_mixed_gradients for x in offers}) > 1:
@@ -248,6 +250,7 @@ def _are_worth_turns(model: WatchedModel, offers: Sequence[_Offer]) -> bool:
 
 
 def _awaiting_turns(model: WatchedModel) -> int:
+    """Returns the number of the model's calls in turns that await a backward pass."""
     return sum(call.model is model for call in phases.of_process(*phases.AWAITING_BACKWARD))
 
 
@@ -259,6 +262,7 @@ def _fit(
     samples: int,
     position: int,
 ) -> Fit:
+    """Predicts the tokens of this rank's call, and decides whether it may run whole."""
     assert model.adapter
     if limits is None or model.adapter.awaits_verification:
         return Fit(math.inf, False)
@@ -276,11 +280,12 @@ def _fit(
 
 
 def _samples(inputs: Inputs) -> int:
-    """Returns the fewest that the shapes allow, with which attention has the most work."""
+    """Returns the fewest samples that the shapes allow, with which attention has the most work."""
     return min((len(x) for x in tensors_of(inputs).values() if x.ndim > 1), default=1) or 1
 
 
 def _plan(model: WatchedModel, module: nn.Module, offers: Sequence[_Offer]) -> TurnPlan:
+    """Asks the daemon which calls get a turn, and orders those of this rank's group."""
     costs = [x.cost for x in offers]
     fits_whole = [bool(x.fits_whole) for x in offers]
     # A module's first turns may show an obstacle. Experts would count the tokens of a rank that

@@ -155,6 +155,7 @@ def enter_forward(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
 @wrap.in_graphs(enter_call)
 @wrap.in_graphs(enter_forward)
 def _enter_in_graph(module: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> object:
+    """Keeps a call inside a compiled graph, unless it might take turns."""
     if running.call is None and (torch.is_grad_enabled() or _thread.step is not None):
         return NotImplemented
     return method(*args, **kwargs)
@@ -168,7 +169,10 @@ def _is_decided(module: nn.Module) -> bool:
 
 
 def _warn_if_recomputed(module: nn.Module) -> None:
-    """The only call with gradients may be in the backward pass, where no turn can begin."""
+    """Warns if a backward pass calls the model with gradients.
+
+    That may be the model's only training call, and no turn can begin there.
+    """
     model: WatchedModel | None = vars(module).get(MARK)
     if model is None or model.module is not module:
         return
@@ -265,6 +269,7 @@ def _run_as_script(
 
 
 def _may_take_turns(model: WatchedModel, kwargs: Kwargs) -> bool:
+    """Returns False for a call that always runs whole, such as one that is being traced."""
     is_decoding = kwargs.get("past_key_values") is not None
     if not (torch.is_grad_enabled() or (_thread.step and not is_decoding)):
         return False
@@ -300,6 +305,8 @@ def _doubt(
 
 
 def _watch_for_training(model: WatchedModel, kind: object, doubt: str, result: object) -> None:
+    """Has later calls of this `kind` take turns, once `result` gets a gradient."""
+
     def notice(_: object) -> None:
         if kind not in model.trained_anyway:
             model.trained_anyway.add(kind)

@@ -1,4 +1,4 @@
-"""What this process knows of a model whose calls take turns under SEQSYNC_SPLIT."""
+"""Keeps what this process knows of a model whose calls take turns under SEQSYNC_SPLIT."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _serial_numbers = itertools.count()
 
 
 class VariableState(Protocol):
-    """What a model needs of the variable."""
+    """Gives a model the settings of SEQSYNC_SPLIT, and takes its reports."""
 
     def size(self) -> int:
         """Returns the number of ranks in a group."""
@@ -67,7 +67,7 @@ class VariableState(Protocol):
 
 
 class Meeting(enum.IntEnum):
-    """Why the ranks wait for each other."""
+    """Says why the ranks wait for each other."""
 
     CALL = 1
     HOLDER = 2  # until the owner of the running turn brings its gradients, or lets the others go
@@ -78,13 +78,17 @@ class Meeting(enum.IntEnum):
 
 
 def models() -> list[WatchedModel]:
-    """Returns those that are alive, in an order that is equal on all ranks."""
+    """Returns the watched models that are alive, in an order that is equal on all ranks."""
     found = (reference() for reference in _models.valuerefs())  # a copy, as threads add models
     return [model for model in found if model]
 
 
 class WatchedModel:
-    """A model, without its wrappers. Until `start`, nothing here communicates."""
+    """Holds what lasts from one call of a model to the next.
+
+    `module` is the model without its wrappers. Nothing communicates before the first `begin_call`,
+    so one rank may build or wrap a model alone.
+    """
 
     holds: HoldTimes
 
@@ -117,7 +121,7 @@ class WatchedModel:
         _models[next(_serial_numbers)] = self
 
     def __reduce__(self) -> tuple[type[None], tuple[()]]:
-        """A copy of the module, as for an average of its weights, is not watched."""
+        """Pickles this object as None, so that a copy of the module is not watched."""
         return type(None), ()
 
     @property
@@ -127,12 +131,12 @@ class WatchedModel:
 
     @property
     def communicates(self) -> bool:
-        """Whether its passes have collectives of all ranks, which all must then run in step."""
+        """Says whether its passes have collectives of all ranks, which must then run in step."""
         return self.reducer.communicates or self.gathers
 
     @functools.cached_property
     def gathers(self) -> bool:
-        """Whether its forward pass has such collectives. Each call looks again."""
+        """Says whether its forward pass has collectives of all ranks. Each call checks again."""
         return owners.has_sharded_weights(self.module) or bool(experts.layers_of(self.module))
 
     @property
@@ -156,7 +160,7 @@ class WatchedModel:
         return not isinstance(adapter, TurnAdapter)
 
     def _start(self) -> None:
-        """Precedes the first call that takes turns. Collective."""
+        """Parallelizes the model, before its first call that takes turns. Collective."""
         options = self.run.start()
         (adapter,) = adapters_for([self.module], self.run.size(), keeps_weights=True, **options)
         self.reducer.check_ranks(adapter.context.runtime.everyone.size)
@@ -166,7 +170,10 @@ class WatchedModel:
         holding.install()
 
     def begin_call(self) -> None:
-        """Precedes the meeting for a call. A trainer may wrap a model that it has evaluated."""
+        """Prepares for the meeting of a call. It is collective the first time.
+
+        It looks at the wrapper again, since a trainer may wrap a model that it has evaluated.
+        """
         if self.adapter is None:
             self._start()
         assert self.adapter
@@ -188,6 +195,7 @@ class WatchedModel:
     # Weights
 
     def add_weight(self, leaf: Tensor) -> None:
+        """Notes a tensor that a turn trains, and that may lie outside the model."""
         self._other_weights[leaf] = None
 
     def weights(self) -> list[Tensor]:
@@ -199,25 +207,26 @@ class WatchedModel:
         return [*(entry.sharded for entry in sharded), *others.values()]
 
     def weight_ids(self) -> set[int]:
-        """Returns the ids of all tensors that stand for these."""
+        """Returns the ids of the `weights`, and of the copies that FSDP2 gathers of them."""
         gathered = {key for entry in compat.fsdp_parameters(self.module) for key in entry.ids}
         return gathered.union(map(id, self.weights()))
 
     def needs_own_gradients(self) -> bool:
-        """Returns whether the script may use those of the next call before their average."""
+        """Returns whether the script may use the next call's gradients before their average."""
         is_averaged = self.communicates or self.reducer.will_average()
         return self.local_gradients.must_be_own and not is_averaged
 
     # Short calls
 
     def limits(self, module: nn.Module, has_gradients: bool) -> Limits:
+        """Returns what earlier turns of `module` have shown about the calls that fit whole."""
         key = module, has_gradients
         if key not in self._limits:
             self._limits[key] = Limits(module)
         return self._limits[key]
 
     def planner(self) -> Planner:
-        """Returns that of the ranks at a meeting. Collective."""
+        """Returns the planner for the ranks that meet. It is collective the first time."""
         if self._in_step not in self._planners:
             self._planners[self._in_step] = Planner(self.runtime, self._in_step)
         return self._planners[self._in_step]
@@ -234,10 +243,12 @@ class WatchedModel:
         return self._has_waited or self._had_waited or is_awaited
 
     def note_wait(self, cause: str) -> None:
+        """Notes that the script has needed the other ranks before its backward pass ended."""
         self._has_waited = True
         self._report_replay(f"{cause} comes between its call and the end of backward()")
 
     def end_step(self) -> None:
+        """Forgets the waits of the step before this one, so that a relay is tried again."""
         self._had_waited = self._has_waited
         self._has_waited = False
 
@@ -268,7 +279,10 @@ class WatchedModel:
         return not intents & {Intent.AWAY, Intent.CONTINUE}
 
     def meet_for_backward(self, number: int) -> None:
-        """Another rank may make further calls first, which then run whole. Collective."""
+        """Waits until all ranks have begun the backward pass of the call `number`. Collective.
+
+        Another rank may make further calls first, which then run whole.
+        """
         has_met = False
         while not has_met:  # each round has its deadline
             if self._in_step or Intent.CALL not in self._intents_of_all(Intent.CONTINUE):
@@ -314,12 +328,13 @@ class WatchedModel:
         return self._calls
 
     def own_group(self, rows: Sequence[T]) -> Sequence[T]:
-        """Returns those of the `rows` of a meeting that this rank's group has sent."""
+        """Returns the `rows` of a meeting that the ranks of this rank's group have sent."""
         size = self.runtime.group.size
         first = self.runtime.everyone.rank // size * size if self._in_step else 0
         return rows[first : first + size]
 
     def explained(self, error: Error) -> Error:
+        """Returns `error` with advice, if it says that a rank has not come to a meeting."""
         if error.code not in _ABSENCES:
             return error
         return type(error)(

@@ -55,23 +55,30 @@ def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None
 
 
 def watch_if_new(module: nn.Module, run: VariableState) -> None:
-    """For a model that a trainer has, and that may be in no wrapper."""
+    """Watches a further model of a trainer, such as a teacher, which may have no wrapper."""
     if _is_new(wrappers.unwrap(module)):
         watch(module, run)
 
 
 def _is_new(module: nn.Module) -> bool:
-    """A loss may be a module that holds the trained model, and a teacher may be a copy of that."""
+    """Returns whether `module` has a stack of layers, and no part that is watched already.
+
+    A loss may be a module that holds the trained model, and a teacher may be a copy of that.
+    """
     return has_stack(module) and not any(vars(x).get(MARK) for x in module.modules())
 
 
 def watch_sharded(module: nn.Module, run: VariableState) -> None:
-    """For each module that FSDP2 gets. The outermost comes last, and takes over from the others."""
+    """Watches a module that the script has passed to `fully_shard`.
+
+    The outermost module comes last, and takes over from the others.
+    """
     if has_stack(module):
         watch(module, run)
 
 
 def _watch_wrapper(layer: nn.Module, model: WatchedModel) -> None:
+    """Wraps the call of DDP or of DeepSpeed's engine, and gives `model` the matching reducer."""
     if isinstance(layer, DistributedDataParallel):
         model.reducer = reducers.DdpReducer(layer)
         vars(layer)[MARK] = model

@@ -39,7 +39,7 @@ class _Output(NamedTuple):
 
 
 class InnerOutputs:
-    """Such `tensors`, as the script has got them."""
+    """Watches the outputs on which others depend, in the form in which the script has them."""
 
     def __init__(self, tensors: Sequence[Tensor] = ()) -> None:
         self._outputs = []
@@ -49,7 +49,10 @@ class InnerOutputs:
                 self._outputs.append(_Output(weakref.ref(x), handle.hooks_dict_ref()))
 
     def check(self, inputs: Sequence[object], call_line: str) -> None:
-        """Precedes a backward pass, for which the script may have named `inputs`."""
+        """Raises if the coming backward pass needs the gradient of such an output.
+
+        `inputs` are the tensors whose gradients the script has asked for.
+        """
         for reference, hooks in self._outputs:
             x = reference()
             uses = [

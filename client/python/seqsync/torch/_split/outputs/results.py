@@ -31,11 +31,14 @@ _VOCABULARY = 1 << 13  # the fewest classes that are taken for one; features are
 
 
 class _NoCacheError(UnsupportedError, AttributeError):
-    """`hasattr` must still work."""
+    """Refuses a read of a dropped KV cache. As an `AttributeError`, it lets `hasattr` work."""
 
 
 class _UnaskedCache:
-    """transformers returns the K/V of all layers by default, which a training step never reads."""
+    """Takes the place of a KV cache that the script has not asked for.
+
+    transformers returns the K/V of all layers by default, which a training step never reads.
+    """
 
     def _refuse(self, *_: object) -> NoReturn:
         raise _NoCacheError(
@@ -51,7 +54,9 @@ def _is_cache(value: object) -> bool:
 
 
 class Results:
-    """Those of one forward pass. Creating it is collective.
+    """Holds the outputs and side effects of one forward pass.
+
+    All ranks of the group must construct it together.
 
     Args:
         group: The ranks of the turn.
@@ -125,7 +130,7 @@ def _parts_of_logits(x: Tensor) -> tuple[Sequence[Transform], Sequence[Tensor]]:
 
 
 def _source_of(x: Tensor) -> Tensor:
-    """The split call has already gathered a small output."""
+    """Returns the sharded tensor behind a small output that the split call has gathered."""
     return x.origin.source if type(x) is Sharded and x.origin else x
 
 
@@ -134,7 +139,10 @@ def _are_large_logits(x: Tensor) -> TypeGuard[Sharded]:
 
 
 def _warn_of_whole_logits(x: Sharded) -> None:
-    """Those of a few tokens are smaller than their head's weight, and so were not deferred."""
+    """Warns that the owner gets the logits `x` whole.
+
+    It spares logits that are smaller than their head's weight, since those are never deferred.
+    """
     weights = x.call.context.module.parameters()
     if any(full_shape(p).numel() > x.numel() for p in weights):
         return

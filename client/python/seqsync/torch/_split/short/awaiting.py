@@ -8,7 +8,7 @@ from seqsync.torch._core.structure import tensors_of
 
 
 class _Call:
-    """Its graph keeps it alive."""
+    """Stands for one whole call. Only hooks in the call's graph keep it alive."""
 
     def __init__(self, calls: weakref.WeakSet[_Call]) -> None:
         self._calls = calls
@@ -19,6 +19,8 @@ class _Call:
 
 
 class AwaitingCalls:
+    """Counts a model's whole calls until their backward pass begins or their graph is freed."""
+
     def __init__(self) -> None:
         self._calls: weakref.WeakSet[_Call] = weakref.WeakSet()
 
@@ -26,6 +28,7 @@ class AwaitingCalls:
         return len(self._calls)
 
     def add(self, result: object) -> None:
+        """Counts the call that has returned `result`."""
         call = _Call(self._calls)
         for x in tensors_of([result]).values():
             if x.grad_fn is not None:

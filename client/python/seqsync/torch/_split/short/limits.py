@@ -25,7 +25,7 @@ _POSITIONS = 8  # later calls before one backward pass count as the last of thes
 
 
 class Fit(NamedTuple):
-    """What a rank knows of its call."""
+    """Says how many tokens a rank expects of its call, and whether that can run whole."""
 
     tokens: float
     fits_whole: bool
@@ -33,7 +33,7 @@ class Fit(NamedTuple):
 
 
 class Limits:
-    """What the split calls of one module have shown, with or without gradients.
+    """Learns from the split calls of one module how large a whole call may be.
 
     A call's `position` is the number of the model's calls that await their backward pass. Each has
     its own share, since their activations add up.
@@ -48,6 +48,7 @@ class Limits:
         self._is_compiled = False
 
     def add(self, sizes: Sizes, call: SplitCall, position: int, may_skip_padding: bool) -> None:
+        """Notes the tokens and the memory of a split `call`, whose inputs had these `sizes`."""
         attended = max(call.attended_tokens, default=0)
         self._counts.add(sizes, call.first_tokens, call.attended_tokens, call.group.size)
         tokens = attended if may_skip_padding else max(attended, call.first_tokens)
@@ -61,9 +62,11 @@ class Limits:
         self._is_compiled |= bool(call.graphs)
 
     def predict(self, sizes: Sizes) -> float:
+        """Returns the most tokens that a call with inputs of these `sizes` may have."""
         return self._counts.predict(sizes)
 
     def fit(self, sizes: Sizes, samples: int, position: int, can_defer: bool) -> Fit:
+        """Decides whether a call fits whole, if necessary with its logits in blocks."""
         tokens = self.predict(sizes)
         share = self._shares[min(position, _POSITIONS)]
         needed = tokens * (1 + self._pair_cost * tokens / samples)
@@ -80,7 +83,10 @@ class Limits:
 
 
 def _pair_cost(call: SplitCall) -> float:
-    """A split call replaces the dense masks of transformers, and attention that stores scores."""
+    """Returns a whole call's memory for a pair of tokens, over its memory for one token.
+
+    A split call replaces the dense masks of transformers, and attention that stores scores.
+    """
     runtime = call.runtime
     configs = (getattr(x, "config", None) for x in runtime.settings.module.modules())
     kernels = {getattr(config, "_attn_implementation", None) for config in configs}

@@ -19,7 +19,7 @@ _OPERATOR_NS = 600_000
 
 
 class TurnPlan(NamedTuple):
-    """The ranks are those of this rank's group, each list with the longest call first."""
+    """Says which ranks of this group get a turn. Each list has the longest call first."""
 
     owners: Sequence[int]  # of the calls that get a turn
     whole: Sequence[int]
@@ -27,7 +27,7 @@ class TurnPlan(NamedTuple):
 
 
 def cost_of_turn(transformer: AssumedTransformer, tokens: float, samples: int, size: int) -> Cost:
-    """`size` is that of the arguments, in bytes."""
+    """Estimates the cost of a turn for the daemon. `size` is that of the arguments in bytes."""
     if math.isinf(tokens):
         return Cost()
     counts = transformer.counts_of(tokens, samples)
@@ -64,7 +64,10 @@ class Planner:
 
 
 def _bytes_of_pass(module: nn.Module) -> int:
-    """ZeRO reduces the gradients in each pass. Sharded weights are also gathered, twice."""
+    """Returns the bytes of weights and gradients that each further turn moves.
+
+    ZeRO reduces the gradients in each pass. Sharded weights are also gathered, twice.
+    """
     sizes = [(owners.full_shape(p).numel() * p.itemsize, p) for p in module.parameters()]
     reduced = sum(size for size, p in sizes if p.requires_grad)
     gathered = sum(size for size, _ in sizes) if owners.has_sharded_weights(module) else 0

@@ -26,6 +26,8 @@ _INPUTS_KEPT = 4096
 
 
 class InputSize(NamedTuple):
+    """Describes the size of one input of a call."""
+
     elements: int
     rows: int  # its own tokens, as those of a prompt
     most_tokens: float  # however a model may read it
@@ -35,6 +37,7 @@ Sizes = dict[str, InputSize]
 
 
 def sizes_of(inputs: Inputs, pickled_bytes: int) -> Sizes:
+    """Returns the size of each tensor among `inputs`, and of the rest if that may matter."""
     sizes = {name: _size_of(x) for name, x in tensors_of(inputs).items() if x.numel()}
     if pickled_bytes > _LARGE_PICKLE or not has_long_input(inputs):
         sizes[_PICKLE] = InputSize(max(pickled_bytes, 1), 0, math.inf)
@@ -51,7 +54,7 @@ def _size_of(x: Tensor) -> InputSize:
 
 @dataclasses.dataclass
 class _Seen:
-    """One input, in all split calls so far."""
+    """Summarizes the sizes that one input has had in all split calls so far."""
 
     least_ratio: float  # of tokens to elements
     most_ratio: float
@@ -67,7 +70,7 @@ class _Seen:
 
 
 class TokenCounts:
-    """Those of one module's calls. Nothing here communicates."""
+    """Learns how the tokens of one module's calls follow from the sizes of their inputs."""
 
     def __init__(self) -> None:
         self._seen: dict[str, _Seen] = {}
@@ -94,7 +97,9 @@ class TokenCounts:
                 self._seen[name] = _Seen(ratio, ratio, size.elements, size.elements)
 
     def fit_in_each_part(self, sizes: Sizes) -> bool:
-        """The text of a vision-language model may have fewer tokens, and still need more memory.
+        """Returns whether the call is short for each part of a model that has several.
+
+        The text of a vision-language model may have fewer tokens, and still need more memory.
 
         So in such a model, each input that varies must be at most a share of its largest.
         """

@@ -30,6 +30,7 @@ from seqsync.torch._split.turns import holding
 
 
 def watch(weights: Iterable[Tensor]) -> None:
+    """Patches `.data` and `.grad` of the classes of these weights, once for each class."""
     for kind in set(map(type, weights)) - {Tensor}:
         _watch_class(nn.Parameter if nn.Parameter in kind.__mro__ else kind)
 
@@ -61,7 +62,7 @@ def _is_from_script(trusts_frameworks: bool = True) -> bool:
 
 
 class GradientUse:
-    """Has the `line` that first uses `.grad` of one of these weights, from now on."""
+    """Records the `line` that first uses `.grad` of one of these weights, from now on."""
 
     def __init__(self, weights: Iterable[Tensor]) -> None:
         self.ids = set(map(id, weights))
@@ -102,7 +103,10 @@ class WeightsAtCall:
         return unused
 
     def begin(self, excluded: Iterable[str]) -> None:
-        """The call returns to the script. Its passes restore the `excluded` weights themselves."""
+        """Begins to watch the weights, as the call returns to the script.
+
+        The passes of the call restore the `excluded` weights themselves.
+        """
         for name in self._weights.keys() & excluded:
             self._names.pop(id(self._weights[name]), None)
         self._writes = {
@@ -125,6 +129,7 @@ class WeightsAtCall:
         self._uses[name, line] = None if is_assigned else data
 
     def check(self, call_line: str) -> None:
+        """Raises if the script has changed a weight that the coming pass needs."""
         lines = {}
         for (name, line), data in self._uses.items():
             is_written = data is None or compat.write_count(data) > 0
@@ -154,7 +159,7 @@ def _digest(p: Tensor) -> int:
 
 @dataclasses.dataclass
 class DataWrites:
-    """What the thread of a pass has done with `.data`. Each is by the id of a weight."""
+    """Records what the thread of a pass has done with `.data`, by the id of each weight."""
 
     followed: set[int]
     aliases: dict[int, list[Tensor]] = dataclasses.field(default_factory=dict)

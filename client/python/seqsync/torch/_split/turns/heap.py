@@ -21,7 +21,7 @@ class _Heap:
         self._trimmed_bytes = 0
 
     def trim(self, device: torch.device) -> None:
-        """Call it when no turn has a graph."""
+        """Returns free memory to the system if the process has grown. No turn may have a graph."""
         if device.type == "cpu" and _resident_bytes() > self._trimmed_bytes + _GROWTH_BYTES:
             ctypes.CDLL(None).malloc_trim(0)
             self._trimmed_bytes = _resident_bytes()

@@ -18,7 +18,10 @@ _IN_A_ROW = 2  # slow holds; a single one may have compiled the loss
 
 
 class HoldTimes:
-    """It never waits for a GPU, whose times it reads at a later call."""
+    """Times a model's forward passes, and the script's code after them.
+
+    It never waits for a GPU, whose times it reads at a later call.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -39,14 +42,17 @@ class HoldTimes:
         self._marks = [start, self._mark()]
 
     def begin(self) -> None:
+        """Marks the return of the call to the script."""
         if self._marks:  # a short call is not timed
             self._marks = [*self._marks[:2], self._mark()]
 
     def end(self) -> None:
+        """Marks the start of the call's backward pass."""
         if len(self._marks) == 3:
             self._marks.append(self._mark())
 
     def are_slow(self) -> bool:
+        """Returns whether the script's code has outlasted the forward pass in recent calls."""
         marks = self._marks
         if len(marks) == 4 and (isinstance(marks[3], float) or marks[3].query()):
             is_slow = _seconds(*marks[2:]) > max(_seconds(*marks[:2]), _LEAST_SECONDS)

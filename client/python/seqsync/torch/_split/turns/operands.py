@@ -29,7 +29,7 @@ _REMEDY = "pass that value to the model as an argument, or keep it in an attribu
 
 
 class _Values(NamedTuple):
-    """What the ranks compare."""
+    """Holds the numbers of one log that the ranks compare."""
 
     digest: int  # of all entries
     sums: np.ndarray  # one for each tensor operand
@@ -37,7 +37,10 @@ class _Values(NamedTuple):
 
 
 class Operands:
-    """The log of a forward pass that has ended. Its values travel to the host meanwhile."""
+    """Checks the log of a forward pass that has ended.
+
+    The log's values travel to the host until the check, so that no rank waits for its GPU.
+    """
 
     def __init__(self, log: OperandLog, device: torch.device) -> None:
         self._log = log
@@ -117,6 +120,6 @@ def _first_difference(a: _Values, b: _Values) -> int | None:
 
 @functools.cache
 def _direction() -> np.ndarray:
-    """Weights that tell the elements of a summary apart, and are nowhere near 0."""
+    """Returns weights that tell the elements of a summary apart, and are nowhere near 0."""
     draws = np.random.default_rng(0).uniform(-1, 1, 2 * FOLDED)
     return np.asarray(draws + np.sign(draws) / 2)

@@ -41,7 +41,7 @@ from seqsync.torch._split.turns.threads import default_dtype
 
 
 class Graph(NamedTuple):
-    """What the backward pass needs of the forward pass."""
+    """Holds what the backward pass needs of the forward pass."""
 
     leaves: list[Tensor]  # the arguments and attributes that need a gradient
     outputs: Outputs
@@ -50,7 +50,7 @@ class Graph(NamedTuple):
 
 
 class ForwardResult(NamedTuple):
-    """What the owner's script gets of its forward pass."""
+    """Holds what the owner's script gets of its forward pass."""
 
     results: Results
     tensors: list[Tensor]  # those of the results, as leaves
@@ -59,7 +59,7 @@ class ForwardResult(NamedTuple):
 
 
 class Passes:
-    """The turn of `owner`. All methods are collective."""
+    """Runs the turn of the rank `owner`. All methods are collective."""
 
     is_split = True
 
@@ -107,7 +107,10 @@ class Passes:
     def forward(
         self, surroundings: Callable[[Callable[[], Any]], Any] | None = None
     ) -> ForwardResult | None:
-        """Runs or repeats it. Only the owner needs the result."""
+        """Runs the turn's forward pass, for the first time or again in a replay.
+
+        Only the owner needs the result.
+        """
         self._request.state.weights.check(self._model.line)
         run = surroundings or self._request.surroundings.run
         with self._as_at_first(), self._running(Phase.FORWARD):
@@ -115,7 +118,10 @@ class Passes:
         return outcome
 
     def _as_at_first(self) -> contextlib.AbstractContextManager[object]:
-        """The placement of the tokens, and so the masks of dropout, depend on earlier steps."""
+        """Gives a repeated pass the history of steps that the first pass had.
+
+        The placement of the tokens, and so the masks of dropout, depend on earlier steps.
+        """
         present = self._runtime.history
         stack = contextlib.ExitStack()
         if self._history is None:
@@ -191,7 +197,9 @@ class Passes:
         return ForwardResult(results, tensors, end, random_states)
 
     def _note_unused_weights(self, log: OperandLog) -> None:
-        """The script may update an average of the weights that the model holds beside them.
+        """Stops watching the frozen weights that the pass has not used.
+
+        The script may update an average of the weights that the model holds beside them.
 
         If such a weight has gone into a plain tensor instead, operands.py compares that.
         """
@@ -203,6 +211,7 @@ class Passes:
     def _differentiate(
         self, tensors: list[Tensor], leaves: list[Tensor], derivative: Derivative
     ) -> Results:
+        """Returns the gradients that the script has asked for with `torch.autograd.grad`."""
         outputs = [x for x in tensors if x.requires_grad]
         used = [pair for pair in zip(outputs, derivative.grads, strict=True) if pair[1] is not None]
         weights = self._model.weights()
@@ -219,7 +228,10 @@ class Passes:
         return Results(self._group, means, {}, {})
 
     def _unlink_unused(self, leaves: list[Tensor]) -> None:
-        """An attribute is usually left from an earlier step, whose graph has been freed."""
+        """Keeps the attributes that the pass has not used out of the script's graph.
+
+        Such an attribute is usually left from an earlier step, whose graph has been freed.
+        """
         request = self._request
         if request.is_derivative or len(leaves) == request.differentiable_arguments:
             return
@@ -231,7 +243,10 @@ class Passes:
                 request.differentiable[i] = None
 
     def _check(self) -> None:
-        """It follows the launches of the backward pass, so that no GPU runs out of work."""
+        """Compares the operands of the latest forward pass between the ranks.
+
+        It follows the launches of the backward pass, so that no GPU runs out of work.
+        """
         operands, self._unchecked = self._unchecked, None
         if operands:
             operands.check(self._group, self._first)
@@ -271,7 +286,9 @@ class Passes:
     def backward(
         self, grads: Grads, only: list[int] | None, random_states: list[Any], is_last: bool
     ) -> tuple[Grads, list[Any]]:
-        """Returns the gradients of the leaves, and the owner's random streams afterwards.
+        """Runs the turn's backward pass, and first repeats its forward pass if it has no graph.
+
+        It returns the gradients of the leaves, and the owner's random streams afterwards.
 
         The owner's arguments count, except for `is_last`. `only` has the positions of the weights
         that get a gradient, if the script has named them.
@@ -320,7 +337,10 @@ class Passes:
         return local_gradients.summed_on_owner(self._group, self.is_own, self._model.weights)
 
     def _scaled(self, grads: Grads, graph: Graph) -> Grads:
-        """A shard has several times its gradient, which must not overflow float16."""
+        """Divides the gradients of the outputs in advance, if the model computes in float16.
+
+        A shard has several times its gradient, which must not overflow float16.
+        """
         if all(grad is None for grad in grads):
             grads = graph.outputs.zeros()
         if not self._request.has_float16:
@@ -328,6 +348,7 @@ class Passes:
         return [None if grad is None else grad / self._group.size for grad in grads]
 
     def _divider(self, leaves: list[Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
+        """Returns the function that divides each leaf's gradient by the size of the group."""
         is_divided = self._request.has_float16
         own = set(map(id, leaves))
 
@@ -352,6 +373,7 @@ class Passes:
         torch.autograd.backward(loss, inputs=[*leaves, *(weights[i] for i in only)])
 
     def _sum_of_gradients(self, leaves: list[Tensor]) -> Grads:
+        """Returns the gradient of each argument and attribute, summed over the group."""
         if not leaves:
             return []
         group = self._group

@@ -40,11 +40,11 @@ from seqsync.torch._split.turns.whole_passes import WholePasses
 
 
 class NeedsAllBatches(Exception):  # noqa: N818
-    """The first turn has run a collective or a log of the script, so the call must run whole."""
+    """Says that the first turn has run a collective or a log, so the call must run unsplit."""
 
 
 class Wish(NamedTuple):
-    """What the script's running backward pass wants of a call."""
+    """Says what the script's running backward pass wants of a call."""
 
     accumulates: bool  # or else it is `torch.autograd.grad`
     weights: dict[int, Tensor] | None  # by position, if the script has named those that it wants
@@ -55,7 +55,9 @@ class Wish(NamedTuple):
 
 
 class CallInTurns:
-    """The calls that the ranks of a group make at one line. Its public methods are collective.
+    """Runs the calls that the ranks of a group make at one line. See Note [Relay and replay].
+
+    Its public methods are collective.
 
     Args:
         state: The state of the call. Its phase says whether to begin with a relay or a replay.
@@ -140,7 +142,7 @@ class CallInTurns:
     # The script's call
 
     def run(self) -> Any:
-        """Returns the result of this rank's call."""
+        """Serves the turns that precede this rank's loss, and returns the result of its call."""
         with self._computing():
             if self._is_relayed:
                 self._advance()
@@ -238,7 +240,10 @@ class CallInTurns:
     # The script's backward pass
 
     def before_backward(self) -> None:
-        """Precedes the first node of a pass that will accumulate gradients through this call."""
+        """Checks what the script has done with the gradients since the call.
+
+        It precedes the first node of a pass that will accumulate gradients through this call.
+        """
         if self.state.phase is Phase.RELEASED and self._early.expected is None:
             return
         self._between = self._early.before_backward()
@@ -308,7 +313,10 @@ class CallInTurns:
             self._repeat_once(turn)
 
     def _repeat_once(self, turn: Passes) -> None:
-        """Only a repeat shows that a call changes state which reach.py has not found."""
+        """Repeats one forward pass at the start of a run, as a check.
+
+        Only a repeat shows that a call changes state which reach.py has not found.
+        """
         turn.forward(self._request.surroundings.run_unobserved)
         turn.drop_graph(runs_backward=True)
         heap.trim(self._request.device)
@@ -337,7 +345,7 @@ class CallInTurns:
 
 
 class _Node(torch.autograd.Function):
-    """The call in the script's graph. Its `anchor` needs a gradient if no input does."""
+    """Stands for the call in the script's graph. Its `anchor` always needs a gradient."""
 
     @staticmethod
     def forward(

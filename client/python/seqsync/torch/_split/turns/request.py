@@ -42,7 +42,7 @@ class Derivative(NamedTuple):
 
 
 def pack_arguments(inputs: Inputs, device: torch.device) -> Packed:
-    """Raises an `UnsupportedError` if another rank cannot get them."""
+    """Packs a call's arguments, or raises an `UnsupportedError` if they cannot be sent."""
     packed = pack(own_device.hidden_in(inputs, device), "an argument", keeps=_stays_on_rank)
     tensors = list(map(logits.computed, packed.tensors))
     for x in tensors:
@@ -53,7 +53,10 @@ def pack_arguments(inputs: Inputs, device: torch.device) -> Packed:
 
 
 def _stays_on_rank(value: object) -> bool:
-    """Each rank passes its own such argument, which gets the owner's state as the model does."""
+    """Returns whether an argument belongs to its process, as a module does.
+
+    Each rank passes its own such argument, which gets the owner's state as the model does.
+    """
     if isinstance(value, types.FunctionType):
         return "<" in value.__qualname__  # pickle names the others
     if isinstance(value, (nn.Module, types.MethodType, *contents.GENERATORS)):
@@ -62,6 +65,7 @@ def _stays_on_rank(value: object) -> bool:
 
 
 def kept_on_rank(packed: Packed) -> list[object]:
+    """Returns the arguments that are not sent, since each rank passes its own."""
     return [x for x in packed.references if not isinstance(x, torch.device)]
 
 
@@ -72,7 +76,7 @@ def containers_in(inputs: Inputs) -> dict[str, Any]:
 
 
 class Request:
-    """All that this rank's call depends on. Creating it is collective.
+    """Saves all that this rank's call depends on. Creating it is collective.
 
     Args:
         runtime: That of the model.
@@ -164,12 +168,12 @@ class Request:
         return [received[0]._replace(references=references), *received[1:]]
 
     def copy_own(self) -> list[Packed]:
-        """Like `receive`, for this rank alone."""
+        """Returns copies of this rank's own arguments and state, without communication."""
         self._keep_copies()
         return _copies(self._parts)
 
     def _keep_copies(self) -> None:
-        """The script may change its tensors before a replay."""
+        """Copies the script's tensors once, since it may change them before a replay."""
         if not self._are_copies:
             self._are_copies = True
             self._parts = _copies(self._parts)
@@ -181,7 +185,10 @@ class Request:
 
     @contextlib.contextmanager
     def trainable_as_at_call(self) -> Iterator[None]:
-        """A GAN freezes and thaws its networks between a call and its backward pass."""
+        """Gives each weight the `requires_grad` that it had at the call, inside the block.
+
+        A GAN freezes and thaws its networks between a call and its backward pass.
+        """
         changed = [(p, flag) for p, flag in self._trainable if p.requires_grad != flag]
         for p, flag in changed:
             p.requires_grad_(flag)

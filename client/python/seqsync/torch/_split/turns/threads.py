@@ -43,7 +43,10 @@ os.register_at_fork(after_in_child=_worker.reset)
 
 
 def on_worker(device: torch.device, function: Callable[[], T]) -> T:
-    """Returns what `function` returns on that thread. The waits inside it have their deadlines."""
+    """Calls `function` on the worker thread, and returns its result.
+
+    This wait has no deadline of its own, since each wait inside `function` has one.
+    """
     if is_worker():
         return function()
     stream = torch.cuda.current_stream(device) if device.type == "cuda" else None
@@ -82,7 +85,7 @@ def is_worker() -> bool:
 
 
 class Surroundings:
-    """The `with` blocks in which the script has made a call."""
+    """Saves the `with` blocks in which the script has made a call, such as autocast."""
 
     def __init__(self, device: torch.device) -> None:
         kinds = dict.fromkeys(["cpu", device.type])
@@ -101,7 +104,10 @@ class Surroundings:
         return torch.float16 in self._autocast.values()
 
     def run_unobserved(self, function: Callable[[], T]) -> T:
-        """Like `run`, for a pass that the script's hooks on saved tensors do not expect."""
+        """Calls `function` like `run`, but without the script's hooks on saved tensors.
+
+        Those hooks may count the passes, and do not expect this one.
+        """
         if self._saving_hooks is None:
             return self.run(function)
         offloading = torch.autograd.graph.save_on_cpu()  # which such hooks usually do
@@ -145,7 +151,10 @@ class Surroundings:
 
 @contextlib.contextmanager
 def default_dtype(dtype: torch.dtype) -> Iterator[None]:
-    """Lightning's "bf16-true" has another one during the call than during `backward()`."""
+    """Sets PyTorch's default dtype for the duration of the block.
+
+    Lightning's "bf16-true" has another one during the call than during `backward()`.
+    """
     present = torch.get_default_dtype()
     torch.set_default_dtype(dtype)
     try:

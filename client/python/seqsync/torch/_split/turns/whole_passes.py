@@ -30,7 +30,7 @@ from seqsync.torch._transport.group import Group
 
 
 class _Alone(Group):
-    """This rank as a group, for those collectives that a pass needs."""
+    """Makes this rank a group of its own, with the collectives that a pass needs."""
 
     rank = 0
     size = 1
@@ -49,7 +49,7 @@ class _Alone(Group):
 
 
 class WholePasses(Passes):
-    """Takes the place of a turn, with several owners. All methods are collective."""
+    """Runs the short calls as one turn that has several owners. All methods are collective."""
 
     is_split = False
 
@@ -96,11 +96,17 @@ class WholePasses(Passes):
             return self._request.method(inputs)
 
     def _divider(self, leaves: list[Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
-        """A backward method may add a gradient of its own, as for the auxiliary loss of experts."""
+        """Returns a function that also zeroes the gradients of a rank that has no short call.
+
+        A backward method may add a gradient of its own, as for the auxiliary loss of experts.
+        """
         return super()._divider(leaves) if self.is_own else lambda _, grad: torch.zeros_like(grad)
 
     def _share(self, grads: Grads, graph: Graph, rest: object) -> tuple[Grads, Any]:
-        """The zeros must take the same paths as the owner's gradients, for the same collectives."""
+        """Returns this rank's own `grads`, or zeros if it has no short call.
+
+        The zeros must take the same paths as the owner's gradients, for the same collectives.
+        """
         if not self._all_take_part:
             return grads, rest
         group = self._runtime.group

@@ -1,4 +1,4 @@
-"""Logits that the owner of a batch never holds at once, although its script computes the loss.
+"""Keeps the owner of a batch from holding all its logits, although its script computes the loss.
 
     logits = defer(steps, (hidden, weight))  # computes nothing
     logits = logits[:, :-1].float()          # nor do the operators of `rules.py`
@@ -105,7 +105,10 @@ def padded(
 
 
 class _Head(torch.autograd.Function):
-    """The linear layer. Its backward method only has work if the whole gradient is computed."""
+    """Stands for the head's linear layer in the script's graph.
+
+    Its backward method only has work if the whole gradient is computed.
+    """
 
     @staticmethod
     def forward(ctx: Any, term: Linear, hidden: Tensor, *weights: Tensor) -> Tensor:
@@ -128,7 +131,7 @@ _head: Callable[..., Tensor] = compat.raw_apply(_Head)
 
 
 class OwnLogits(TermTensor, Uncomputed):
-    """Deferred logits, or a deferred result of an operator on them."""
+    """Stands for deferred logits, or for the deferred result of an operator on them."""
 
     def computed(self) -> Tensor:
         return computed(self)
@@ -202,7 +205,10 @@ def _run_method(
 
 
 def _is_of_fsdp(hook: object) -> bool:
-    """FSDP2's hook only waits for the backward pass to begin, which an operand shows too."""
+    """Returns whether `hook` is that of FSDP2.
+
+    It only waits for the backward pass to begin, which an operand of the head shows too.
+    """
     return type(getattr(hook, "__self__", None)).__name__ == "FSDPState"
 
 

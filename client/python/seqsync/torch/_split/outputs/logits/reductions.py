@@ -1,4 +1,4 @@
-"""The functions that reduce the classes of deferred logits, a block of rows at a time.
+"""Reduces the classes of deferred logits, one block of rows at a time.
 
 These rules run above autograd, whose own gradient of a reduction would be as large as the logits.
 Each takes PyTorch's arguments after the function and the logits. It returns `NotImplemented` for
@@ -55,7 +55,7 @@ def _axes(x: Tensor, dim: Dims) -> list[int]:
 
 
 def _wide(dtype: torch.dtype) -> torch.dtype:
-    """The type in which partial sums are added."""
+    """Returns the dtype in which partial sums are added."""
     return torch.promote_types(dtype, torch.float32) if dtype.is_floating_point else dtype
 
 
@@ -67,7 +67,7 @@ def _sum(
     *,
     dtype: torch.dtype | None = None,
 ) -> Any:
-    """`sum` and `mean`."""
+    """Runs `sum` or `mean` in blocks of rows."""
     axes = _axes(x, dim)
     if x.term.axis not in axes:
         return NotImplemented
@@ -82,7 +82,7 @@ def _sum(
 def _over_classes(
     function: Function, x: TermTensor, dim: Dims = None, keepdim: bool = False
 ) -> Any:
-    """`logsumexp`, `argmax`, `max` and the like."""
+    """Runs `logsumexp`, `argmax`, `max` or a similar function in blocks of rows."""
     if dim is None and function.__name__ in ("any", "all", "max", "min", "amax", "amin"):
         return _over_everything(function, x) if not keepdim else NotImplemented
     if dim is None or isinstance(dim, Tensor) or _axes(x, dim) != [x.term.axis]:
@@ -155,7 +155,7 @@ def _class_loss(
     reduction: str = "mean",
     **smoothing: float,
 ) -> Any:
-    """`cross_entropy` and `nll_loss`."""
+    """Runs `cross_entropy` or `nll_loss` in blocks of rows."""
     has_probabilities = target.shape == x.shape
     if (size_average, reduce) != (None, None) or reduction not in ("none", "sum", "mean"):
         return NotImplemented

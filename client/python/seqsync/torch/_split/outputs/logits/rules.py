@@ -1,4 +1,4 @@
-"""The ATen operators whose results are deferred like the logits that they read.
+"""Defers the results of the ATen operators that work row by row on deferred logits.
 
 These rules run below autograd and autocast. A composite function such as `flatten`, `type_as` or
 `kl_div` arrives as its parts.
@@ -159,7 +159,7 @@ def _geometry(x: Tensor) -> Tensor:
 
 
 def fits(other: Tensor, x: TermTensor) -> bool:
-    """Whether the rows of `other` can be read together with those of `x`."""
+    """Returns whether the rows of `other` can be read together with those of `x`."""
     if isinstance(other, TermTensor):
         has_same_rows = other.shape == x.shape and other.term.axis == x.term.axis
         return is_deferred(other) and has_same_rows and other.device == x.device

@@ -1,4 +1,4 @@
-"""A tensor that has a term in place of its values, and the two ways to read it.
+"""Defines a tensor that has a term in place of its values, and the two ways to read it.
 
 `plain` computes all values and keeps them. `reduce` runs a function on blocks of rows, and again in
 the backward pass.
@@ -45,7 +45,7 @@ _NO_MEMORY = (
 
 @dataclasses.dataclass
 class _Memory:
-    """What a tensor shares with its views."""
+    """Holds what a tensor shares with its views."""
 
     term: Term
     geometry: Tensor
@@ -53,7 +53,7 @@ class _Memory:
 
 
 class TermTensor(Tensor):
-    """`logits.py` adds the handling of operators."""
+    """Keeps a term in place of its values. Its subclass `OwnLogits` handles the operators."""
 
     term: Term
     geometry: Tensor  # a meta tensor with the same shape, strides, offset and type
@@ -111,6 +111,7 @@ class TermTensor(Tensor):
         self.term.is_observed = True
 
     def warn_of(self, reader: str) -> None:
+        """Warns once for each head that `reader` computes its large logits whole."""
         size = self.memory.geometry.nbytes
         heads = [head for head in terms.heads_of([self.term]) if not head.has_warned]
         if size < LARGE_BYTES or not heads:
@@ -127,6 +128,7 @@ class TermTensor(Tensor):
 
 
 def is_deferred(x: object) -> bool:
+    """Returns whether `x` is a tensor whose values have not been computed yet."""
     return isinstance(x, TermTensor) and x.memory.whole is None
 
 
@@ -140,6 +142,7 @@ def _whole(term: Term, geometry: Tensor, device: torch.device) -> Tensor:
 
 
 def as_plain(x: Tensor, reader: str) -> Tensor:
+    """Returns `x` as a plain tensor. `reader` names the use that needs one, for a warning."""
     return x.plain(reader) if isinstance(x, TermTensor) else x
 
 
@@ -164,7 +167,7 @@ def reduce(function: Reduction, x: TermTensor, *others: Tensor) -> list[Tensor]:
 
 
 class _Job:
-    """One call of `reduce`."""
+    """Holds the function and the inputs of one call of `reduce`, for both of its passes."""
 
     def __init__(self, function: Reduction, inputs: Sequence[Tensor], axis: int) -> None:
         first = inputs[0]

@@ -22,7 +22,7 @@ from seqsync.torch._sharded.logits import head_chunks
 
 
 class TermOperand:
-    """A plain tensor that a term reads."""
+    """Holds a plain tensor that a term reads."""
 
     def __init__(self, tensor: Tensor, copy: bool = False) -> None:
         needs_grad = tensor.requires_grad and torch.is_grad_enabled()
@@ -41,7 +41,7 @@ class TermOperand:
         return self._value.detach()
 
     def has_new_history(self) -> bool:
-        """Whether a gradient for `original` would no longer reach the node that the term read."""
+        """Says whether a gradient for `original` would miss the node that the term has read."""
         if self.original is None:
             return False
         is_written = compat.write_count(self.original) != self._original_writes
@@ -49,7 +49,7 @@ class TermOperand:
 
 
 class GradientSums(dict[TermOperand, Tensor]):
-    """The sum over all blocks for each operand, in at least float32."""
+    """Sums the gradient of each operand over all blocks, in at least float32."""
 
     def __missing__(self, operand: TermOperand) -> Tensor:
         value = operand.read()
@@ -59,7 +59,7 @@ class GradientSums(dict[TermOperand, Tensor]):
 
 
 class Term:
-    """The value of a tensor that has its classes on `axis`."""
+    """Describes the value of a tensor that has its classes on `axis`."""
 
     def __init__(
         self, axis: int, parents: Sequence[Term] = (), operands: Sequence[TermOperand] = ()
@@ -73,7 +73,7 @@ class Term:
         self.tensor: weakref.ref[Tensor] | None = None
 
     def needs_whole_gradient(self) -> bool:
-        """Whether the script waits for the gradient of the tensor that this term describes."""
+        """Returns whether the script waits for the gradient of this term's tensor."""
         # In PyTorch 2.4, `backward(inputs=...)` sets `retains_grad` without `__torch_function__`.
         tensor = self.tensor() if self.tensor else None
         return self.is_observed or (tensor is not None and tensor.retains_grad)
@@ -88,7 +88,7 @@ class Term:
 
 
 class Plain(Term):
-    """A plain tensor that broadcasts to `shape`, except that it keeps its size on `axis`."""
+    """Describes a plain tensor that broadcasts to `shape`, but keeps its size on `axis`."""
 
     def __init__(self, operand: TermOperand, shape: Sequence[int], axis: int) -> None:
         super().__init__(axis, operands=[operand])
@@ -111,7 +111,7 @@ class Plain(Term):
 
 
 class Linear(Term):
-    """The model's head: its input, its weight and any bias."""
+    """Describes the result of the model's head by its input, its weight and any bias."""
 
     def __init__(self, hidden: Tensor, *weights: Tensor) -> None:
         super().__init__(hidden.ndim - 1, operands=[TermOperand(x) for x in (hidden, *weights)])
@@ -139,7 +139,7 @@ class Linear(Term):
 
 
 class RowWise(Term):
-    """A `function` of the same rows of each of `parents`."""
+    """Describes the result of a `function` of the same rows of each of `parents`."""
 
     def __init__(
         self,
@@ -157,7 +157,7 @@ class RowWise(Term):
 
 
 class Selection(Term):
-    """The rows of `parent` with the given `numbers`."""
+    """Describes the rows of `parent` that have the given `numbers`."""
 
     def __init__(self, parent: Term, numbers: Tensor, axis: int) -> None:
         super().__init__(axis, [parent])
@@ -233,6 +233,7 @@ def ancestry(terms: Iterable[Term], by_gradient: bool = False) -> list[Term]:
 
 
 def heads_of(terms: Iterable[Term]) -> list[Linear]:
+    """Returns the linear layers from which `terms` follow."""
     return [term for term in ancestry(terms) if isinstance(term, Linear)]
 
 
