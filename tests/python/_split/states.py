@@ -56,6 +56,25 @@ def attributes(job):
     train(job, model, loss_of)
 
 
+def oldest_entry_is_evicted(job):
+    """Undoing another rank's turn must put an evicted entry back at the front."""
+
+    class Evicting(Net):
+        def forward(self, x):
+            oldest = next(iter(self.gains))
+            return super().forward(x * self.gains.pop(oldest))
+
+    model = job.wrap(Evicting)
+    gains = job.nets[0].gains = {i: 1 + 0.1 * i for i in range(8)}
+
+    def loss_of(x, _):
+        y = model(x)
+        job.log += list(gains)
+        return error(y, x)
+
+    train(job, model, loss_of)
+
+
 def attribute_with_a_graph(job):
     class Conditioned(Net):
         def forward(self, x):
@@ -437,5 +456,5 @@ FOR_DDP = (
     *(hooks_of_an_object, hook_on_rank_0, unusual_arguments, argument_cannot_be_sent),
     *(gradients_of_the_model_itself, lora_beside, two_experts, block_swapping),
     *(swapping_by_tensor_hook, swapping_by_attribute, experts_and_swapping),
-    experts_and_swapping_in_a_replay,
+    *(experts_and_swapping_in_a_replay, oldest_entry_is_evicted),
 )

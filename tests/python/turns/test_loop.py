@@ -220,6 +220,36 @@ def test_a_layer_may_keep_state_or_take_its_own_derivative(launch):
     launch(_layers_with_habits)
 
 
+class Summing(nn.Module):
+    def __init__(self, elements):
+        super().__init__()
+        self.register_buffer("total", torch.zeros(elements))
+
+    def forward(self, x):
+        self.total += x.shape[1]
+        return x * self.total[0].item()
+
+
+def _buffers_in_place():
+    def run(turns, elements):
+        torch.manual_seed(0)
+        module = nn.Sequential(nn.Linear(4, 4), Summing(elements)).double()
+        model = DistributedDataParallel(module, broadcast_buffers=False)
+        total = module[1].total
+        for _ in range(2):
+            for x in turns(model, torch.ones(1, 20 + 10 * dist.get_rank(), 4).double()):
+                model(model(x)).mean().backward()
+        return [p.grad for p in module.parameters()], total
+
+    torch.testing.assert_close(run(seqsync.torch.turns, 65536), run(without_turns, 65536))
+    with pytest.raises(seqsync.Error, match="Summing changes its buffer total in place"):
+        run(seqsync.torch.turns, 65537)
+
+
+def test_writes_to_a_buffer_stay_with_the_owner_or_are_refused(launch):
+    launch(_buffers_in_place)
+
+
 def _with_collective():
     model = DistributedDataParallel(Denoiser(has_batch_norm=True))
     with pytest.warns(seqsync.SeqsyncWarning, match="gets the same batch") as caught:

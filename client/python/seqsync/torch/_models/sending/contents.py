@@ -34,8 +34,12 @@ class Names:
         self.owner = owner
         self.names = names
 
+    def table(self) -> dict[str, Any]:
+        """Returns the dict of the attributes. That of a `threading.local` depends on the thread."""
+        return vars(self.owner)
+
     def read(self) -> dict[str, Any]:
-        attributes = vars(self.owner)  # those of a `threading.local` depend on the thread
+        attributes = self.table()
         if self.names is None:
             return dict(attributes)
         return {name: attributes[name] for name in self.names if name in attributes}
@@ -101,9 +105,27 @@ def write(x: Any, contents: Any) -> None:
         apply(x, Items(False, contents))
     else:
         apply(x, edit_between(read(x), contents))
-        if isinstance(x, OrderedDict):  # as a table of hooks, whose order matters
-            for key in contents:
-                x.move_to_end(key)
+        if isinstance(x, dict):
+            _reorder(x, list(contents))
+
+
+def _reorder(x: dict[Any, Any], keys: list[Any]) -> None:
+    """Puts the `keys` of `x` in that order, in which hooks run and a cache evicts its entries."""
+    if isinstance(x, OrderedDict):
+        for key in keys:
+            x.move_to_end(key)
+        return
+    present = list(dict.keys(x))
+    if all(map(operator.is_, present, keys)):
+        return
+    positions = {key: i for i, key in enumerate(keys)}  # `==` would fail on keys that are tensors
+    in_order = 0  # so many leading keys need not leave the dict, which another thread may read
+    for key in present:
+        if positions.get(key) == in_order:
+            in_order += 1
+    for key in keys[in_order:]:
+        if key in dict.keys(x):
+            dict.__setitem__(x, key, dict.pop(x, key))
 
 
 def _write_opaque(x: Any, contents: Any) -> None:
@@ -153,7 +175,7 @@ def _assign(x: Any, key: Any, value: object) -> None:
         delattr(x.owner, key) if is_removed else setattr(x.owner, key, value)
         return
     else:
-        table = vars(x.owner)  # a `__setattr__` might pass the value on, or refuse it
+        table = x.table()  # a `__setattr__` might pass the value on, or refuse it
     if not is_removed:
         table[key] = value
     elif key in table:

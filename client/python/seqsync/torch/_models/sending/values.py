@@ -1,4 +1,4 @@
-"""Says which values of attributes a call can take from its rank, and writes them back."""
+"""Says which values of attributes a call can take from its rank."""
 
 from __future__ import annotations
 
@@ -46,15 +46,3 @@ def is_mutable(value: object) -> bool:
     if isinstance(value, tuple | frozenset):
         return any(map(is_mutable, value))
     return not is_scalar(value)
-
-
-def refill(container: Any, contents: Any) -> None:
-    """Gives a mutable `container` the `contents` of another of its kind."""
-    if isinstance(container, np.ndarray):
-        container[...] = contents
-        return
-    container.clear()
-    if isinstance(container, list | deque):
-        container.extend(contents)
-    else:
-        container.update(contents)

@@ -18,13 +18,13 @@ from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core.averaging.owners import full_shape
 from seqsync.torch._models.sending import contents, own_logits
 from seqsync.torch._models.sending.packing import pack
+from seqsync.torch._models.sending.snapshot import Edits
 from seqsync.torch._sharded.call import agreed, source_line
 from seqsync.torch._sharded.logits.head_chunks import Transform
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split, whole_on_rank
 from seqsync.torch._split.outputs import logits
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs, find_inner
 from seqsync.torch._split.outputs.logits.tensor import LARGE_BYTES
-from seqsync.torch._split.state.saved import Edits
 from seqsync.torch._transport.group import Group
 
 _VOCABULARY = 1 << 13  # the fewest classes that are taken for one; features are narrower

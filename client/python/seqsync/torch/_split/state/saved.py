@@ -7,6 +7,7 @@ A rank saves them when it makes the call, and sends those that differ between th
 runs on the owner's values, and is undone afterwards. Only the owner then repeats its changes.
 
 What a pass starts on this rank, such as the transfer of a block of weights, is not undone.
+See Note [Lending state] in _models/sending/snapshot.py.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch._core.consistency.descriptions import describe_batch
 from seqsync.torch._internals import compat
-from seqsync.torch._models.sending import contents, own_device
+from seqsync.torch._models.sending import contents, own_device, snapshot
 from seqsync.torch._models.sending.contents import Edit, Key
 from seqsync.torch._models.sending.packing import pack
+from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, Swap, View
 from seqsync.torch._sharded.call import running
 from seqsync.torch._split.state import weight_access
 from seqsync.torch._split.state.reach import Reach, mutables_in
@@ -38,9 +39,6 @@ _COPIED_WEIGHT_BYTES = 1 << 31  # the first call may change the weights of a mod
 
 # These attributes stay with the hooks that they stand for. transformers would add its own again.
 _LASTING = "_seqsync", "_output_capturing_hooks_installed"
-
-View = dict[str, Any]  # contents, by path; where it has none, those at the call count
-Edits = dict[str, Edit]
 
 _described = WeakIdKeyDictionary()  # the stamp and the description of each large constant
 
@@ -64,22 +62,19 @@ class SavedState:
 
     def __init__(self, reach: Reach, changing: set[str] | None) -> None:
         self._reach = reach
-        self._containers: dict[str, Any] = {}
-        self._opaque: dict[str, Any] = {}
+        self.objects: dict[str, Any] = {}  # that are saved at the call, by path
         self._constants: dict[str, Tensor] = {}
         weights = _addresses_of_weights(reach)
         for path, x in reach.objects.items():
-            if not isinstance(x, contents.OPAQUE):
-                self._containers[path] = x
-            elif _is_copied(x, weights, path in (changing or ())):
-                self._opaque[path] = x
+            is_container = not isinstance(x, contents.OPAQUE)
+            if is_container or _is_copied(x, weights, path in (changing or ())):
+                self.objects[path] = x
             elif isinstance(x, Tensor) and _is_copied(x, weights, True):
                 self._constants[path] = x
         reach.objects = {}  # some have a graph
         self._add_weights(changing or set())
-        self.objects = self._containers | self._opaque
-        self._saved: View = {path: contents.read(x) for path, x in self.objects.items()}
-        self._paths = {id(x): path for path, x in self._containers.items()}
+        self._snapshot = StateSnapshot(self.objects)
+        self._paths = {id(x): path for path, x in self._snapshot.containers.items()}
         self._on_host = None  # copies of the constants, until a pass has shown that they are
         if changing is None:
             floats = {path: x for path, x in self._constants.items() if _may_be_statistic(x)}
@@ -94,7 +89,7 @@ class SavedState:
         self.weights = weight_access.WeightsAtCall(named)
         self._weights: dict[str, Tensor] = {}  # that are constant so far
         for path, p in self._reach.resting_weights().items():
-            (self._opaque if path in changing else self._weights)[path] = p
+            (self.objects if path in changing else self._weights)[path] = p
 
     # What the ranks send
 
@@ -103,8 +98,8 @@ class SavedState:
         reach = self._reach
         with_graph = [place for place, x in reach.data.items() if _has_graph(x)]
         generators = {
-            path: self._saved[path]
-            for path, x in self._opaque.items()
+            path: self._snapshot.saved[path]
+            for path, x in self._snapshot.opaque.items()
             if isinstance(x, contents.GENERATORS)
         }
         scalars = {
@@ -113,15 +108,15 @@ class SavedState:
         digests: dict[Any, object] = {path: repr(values) for path, values in scalars.items()}
         digests.update(self._descriptions())
         digests.update({path: _digest(state) for path, state in generators.items()})
-        differing = _differing(group, digests).union(with_graph)
+        places = snapshot.differing(group, digests).union(with_graph)
 
-        values = {path: scalars[path] for path in scalars if path in differing}
-        for place in differing:
+        values = {path: scalars[path] for path in scalars if path in places}
+        for place in places:
             if isinstance(place, tuple) and place[0] in scalars:
                 own = {place[1]: reach.data[place]} if place in reach.data else {}
                 values[place[0]] = values.get(place[0], {}) | own
-        keys = {path: list(filter(_is_name, self._saved[path])) for path in values}
-        generators = {path: state for path, state in generators.items() if path in differing}
+        keys = {path: list(filter(_is_name, self._snapshot.saved[path])) for path in values}
+        generators = {path: state for path, state in generators.items() if path in places}
         self._let_go_of(with_graph)
         return Lent(values, keys, generators, with_graph)
 
@@ -134,8 +129,8 @@ class SavedState:
             if text and stamp == _stamp(x):
                 found[place] = text
         new = {place: x for place, x in self._reach.data.items() if place not in found}
-        texts = describe_batch({str(i): x for i, x in enumerate(new.values())})
-        for (place, x), text in zip(new.items(), texts.values(), strict=True):
+        for place, text in snapshot.descriptions_of(new).items():
+            x = new[place]
             found[place] = text
             if id(x) in constants:
                 _described[x] = _stamp(x), text
@@ -147,24 +142,24 @@ class SavedState:
             x = self._reach.data[path, key]
             self._reach.data[path, key] = None
             if id(x) not in self._paths:
-                self._saved[path][key] = None
+                self._snapshot.saved[path][key] = None
             for _, inner in mutables_in("", x):
                 if id(inner) in self._paths:
-                    self._saved[self._paths[id(inner)]].clear()
+                    self._snapshot.saved[self._paths[id(inner)]].clear()
 
     def view_of(self, lent: Lent, is_own: bool, device: torch.device) -> tuple[View, View]:
         """Returns the state that `lent` stands for, and the new containers in it, by path.
 
         The owner takes only the copies of tensors with a graph, which are leaves.
         """
-        view: View = (
-            {} if is_own else {k: x for k, x in lent.generators.items() if k in self._saved}
-        )
+        view: View = {}
+        if not is_own:
+            view = {path: x for path, x in lent.generators.items() if path in self._snapshot.saved}
         new_objects: View = {}
         for path, values in lent.values.items():
-            if path not in self._containers:
+            if path not in self._snapshot.containers:
                 continue
-            table = view[path] = dict(self._saved[path])
+            table = view[path] = dict(self._snapshot.saved[path])
             for key in set(self._own_keys(path)).difference(lent.keys[path]):
                 del table[key]
             for key, value in values.items():
@@ -181,7 +176,7 @@ class SavedState:
 
     def _own_keys(self, path: str) -> list[Any]:
         """Returns the keys of a table whose values could have been sent."""
-        data = (key for key in self._saved[path] if (path, key) in self._reach.data)
+        data = (key for key in self._snapshot.saved[path] if (path, key) in self._reach.data)
         return [*self._reach.scalars.get(path, ()), *data]
 
     # The passes
@@ -193,48 +188,27 @@ class SavedState:
         On exit, the result has the state at the end of the pass, and what the pass has changed.
         Without `with_opaque`, the pass works on the script's own tensors and generators.
         """
-        opaque = self._opaque if with_opaque else {}
-        view = {path: x for path, x in view.items() if with_opaque or path in self._containers}
         writes = {path: compat.write_count(x) for path, x in self._constants.items()}
         writes |= {path: compat.write_count(p) for path, p in self._weights.items()}
-        present = self._changed(opaque)
-        self._load(view, present)
-        end: View = {}
         edits: Edits = {}
-        try:
-            with weight_access.following(self._weights.values()) as data_writes:
-                yield end, edits
-            self._check_constants(writes, data_writes, present)
-        finally:
-            opaque = self._opaque if with_opaque else {}
-            end |= self._changed(opaque)
-            for path in sorted((end.keys() | view.keys()) - opaque.keys()):
-                start = view.get(path, self._saved[path])
-                edit = contents.edit_between(start, end.get(path, self._saved[path]))
-                if result := self._without_own_work(path, start, edit, (present, end)):
+
+        def collect_edits(swap: Swap) -> None:
+            for path, edit in self._snapshot.edits(view, swap.end).items():
+                start = self._snapshot.contents_in(view, path)
+                if result := self._without_own_work(path, start, edit, swap):
                     edits[path] = result
-            self._load(present, end)
+
+        with self._snapshot.installed(view, with_opaque, before_undo=collect_edits) as swap:
+            with weight_access.following(self._weights.values()) as data_writes:
+                yield swap.end, edits
+            self._check_constants(writes, data_writes, swap.own)
 
     def keep(self, end: View) -> None:
         """Gives the script's tensors and generators their values at the `end` of its own pass."""
-        for path, x in self._opaque.items():
-            contents.write(x, end[path])
-        self.weights.begin(excluded=self._opaque)
+        self._snapshot.load({path: end[path] for path in self._snapshot.opaque})
+        self.weights.begin(excluded=self._snapshot.opaque)
 
-    def _changed(self, opaque: dict[str, Any]) -> View:
-        view = {path: contents.read(x) for path, x in opaque.items()}
-        for path, x in self._containers.items():
-            if not contents.holds(x, self._saved[path]):
-                view[path] = contents.read(x)
-        return view
-
-    def _load(self, wanted: View, present: View) -> None:
-        for path in wanted.keys() | present.keys():
-            contents.write(self.objects[path], wanted.get(path, self._saved[path]))
-
-    def _without_own_work(
-        self, path: str, start: Any, edit: Edit, views: tuple[View, View]
-    ) -> Edit | None:
+    def _without_own_work(self, path: str, start: Any, edit: Edit, swap: Swap) -> Edit | None:
         """Returns the part of `edit` that is a result of the call. The rest stays on this rank."""
         if isinstance(edit, contents.Items):
             is_result = not any(map(_is_own_work, (*start, *edit.items)))
@@ -247,14 +221,15 @@ class SavedState:
                 for key, x in edit.items()
                 if str(key).startswith(_LASTING) or _is_own_work(x) or _is_own_work(start.get(key))
             }
-        for view in views:
-            view.setdefault(path, self._saved[path].copy())
-        contents.apply(views[0][path], lasting)
+        for view in (swap.own, swap.end):
+            view.setdefault(path, self._snapshot.saved[path].copy())
+        contents.apply(swap.own[path], lasting)
         if isinstance(lasting, contents.Items):
-            contents.apply(self._saved[path], lasting)
+            contents.apply(self._snapshot.saved[path], lasting)
             return None
         # Fabric lends a module another `forward`, which takes itself out. All turns need it.
-        contents.apply(self._saved[path], {k: x for k, x in lasting.items() if k != "forward"})
+        for_later_turns = {key: x for key, x in lasting.items() if key != "forward"}
+        contents.apply(self._snapshot.saved[path], for_later_turns)
         assert isinstance(edit, dict)
         return {key: x for key, x in edit.items() if key not in lasting}
 
@@ -262,7 +237,7 @@ class SavedState:
 
     def changing(self) -> set[str]:
         """Returns the paths of the weights and large tensors that are copied."""
-        tensors = {path: x for path, x in self._opaque.items() if isinstance(x, Tensor)}
+        tensors = {path: x for path, x in self._snapshot.opaque.items() if isinstance(x, Tensor)}
         return {
             path
             for path, x in tensors.items()
@@ -282,8 +257,8 @@ class SavedState:
                 if is_written and path not in on_host:
                     raise _cannot_undo(path, is_weight=tensors is self._weights)
                 if is_written:
-                    self._opaque[path] = self.objects[path] = tensors.pop(path)
-                    self._saved[path] = present[path] = on_host[path].to(x.device)
+                    present[path] = on_host[path].to(x.device)
+                    self._snapshot.add(path, tensors.pop(path), present[path])
 
 
 def _cannot_undo(path: str, is_weight: bool) -> UnsupportedError:
@@ -362,12 +337,3 @@ def _has_graph(value: object) -> bool:
 
 def _digest(state: Any) -> int:
     return zlib.crc32(state.numpy().tobytes() if isinstance(state, Tensor) else pickle.dumps(state))
-
-
-def _differing(group: Group, digests: dict[Any, object]) -> set[Any]:
-    """Returns the places at which the ranks have different digests, or none. Collective."""
-    own = {place: zlib.crc32(str(digest).encode()) for place, digest in digests.items()}
-    if not group.compare(state=own):
-        return set()
-    by_rank = [set(theirs.items()) for theirs in group.objects(own)]
-    return {place for place, _ in set.union(*by_rank) - set.intersection(*by_rank)}

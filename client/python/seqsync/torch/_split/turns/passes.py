@@ -24,6 +24,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.sending import contents, own_device
 from seqsync.torch._models.sending.packing import Packed, broadcast, pack
+from seqsync.torch._models.sending.snapshot import Edits, View
 from seqsync.torch._models.turns.adapter import naming_owner
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import RunningTurn
@@ -34,7 +35,6 @@ from seqsync.torch._split.calls.watched import WatchedModel
 from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.tokens import sizes_of
-from seqsync.torch._split.state.saved import Edits, View
 from seqsync.torch._split.turns.operands import Operands
 from seqsync.torch._split.turns.request import Derivative, Request, containers_in
 from seqsync.torch._split.turns.threads import default_dtype
