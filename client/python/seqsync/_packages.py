@@ -6,6 +6,12 @@ So the table has a column for each use, and the constants below say what a mark 
 
 from __future__ import annotations
 
+import functools
+import os
+import site
+import sys
+import sysconfig
+
 _TABLE = """
 package             frames  collectives  hooks  functions  objects  globals
 seqsync             x       x            x      x          x        x
@@ -56,3 +62,31 @@ KNOWN_FUNCTIONS = _marked("functions")
 PROCESS_OBJECTS = _marked("objects")
 # Their global variables are not watched for the writes of a call.
 UNWATCHED_GLOBALS = _marked("globals")
+
+
+def package_of(module_name: str) -> str:
+    return module_name.partition(".")[0]
+
+
+def is_installed(file: str) -> bool:
+    """Returns whether `file` lies in a folder into which Python's packages are installed.
+
+    The source of an editable installation does not, and so counts as a part of the script.
+    """
+    return os.path.normpath(file).startswith(_installation_folders(tuple(sys.path)))
+
+
+@functools.lru_cache(maxsize=1)
+def _installation_folders(search_path: tuple[str, ...]) -> tuple[str, ...]:
+    """Returns the installation folders of this interpreter, and of others on its `search_path`.
+
+    Spack, Nix and `uv run --with` add the folders of other prefixes, which have the names that
+    Python's installation schemes prescribe. Any other folder is watched as the script's is.
+    """
+    folders = {*site.getsitepackages(), site.getusersitepackages()}
+    folders.update(sysconfig.get_path(name) for name in ("purelib", "platlib"))
+    for entry in search_path:
+        folder = os.path.abspath(str(entry))
+        if os.path.basename(folder) in ("site-packages", "dist-packages"):
+            folders.add(folder)
+    return tuple(os.path.normpath(folder) + os.sep for folder in folders if folder)

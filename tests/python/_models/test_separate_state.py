@@ -3,6 +3,8 @@
 import collections
 import contextlib
 import enum
+import importlib.util
+import sys
 import threading
 import warnings
 
@@ -20,6 +22,8 @@ from _models.test_scripts import gloo
 from _models.test_separate import BOTH, FIRST, Encoder, average, compare, force, separate, train
 from seqsync.errors import UnsupportedError
 from seqsync.torch import explain, parallelize, rank, verify
+from seqsync.torch._models.separate import unsent
+from seqsync.torch._split.state.reach import Reach
 
 LOSSES = []
 COUNTS = {"tokens": 0}
@@ -187,6 +191,29 @@ def state_is_named(folder):
 @pytest.mark.thorough
 def test_state_that_is_not_sent_is_named(ranks, tmp_path):
     ranks(state_is_named, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "folder, is_watched",
+    [("my-packages/project", True), ("site-packages-old", True), ("lib/site-packages", False)],
+)
+def test_only_installed_code_is_not_watched(tmp_path, monkeypatch, request, folder, is_watched):
+    file = tmp_path / folder / "noting.py"
+    file.parent.mkdir(parents=True)
+    file.write_text("SEEN = []\ndef note(_, y):\n    SEEN.append(len(y))\n")
+    spec = importlib.util.spec_from_file_location("noting", file)
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    monkeypatch.syspath_prepend(file.parent)
+    monkeypatch.setitem(sys.modules, "noting", module)
+    request.addfinalizer(unsent._namespaces.cache_clear)
+
+    model = Runs(module.note)
+    watch = unsent.UnsentWatch({"": model})
+    model(torch.ones(1, 16))
+    places = [write.place for write in watch.writes()]
+    assert ("the global variable noting.SEEN" in places) == is_watched
+    assert any(x is module.SEEN for x in Reach(model).objects.values()) == is_watched
 
 
 def reduces(_, y):

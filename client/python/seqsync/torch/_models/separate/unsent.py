@@ -53,7 +53,7 @@ class UnsentWatch:
                     self._attributes[f"the attribute {place}"] = value
                 elif skips_attributes and not is_scalar(value):
                     self._skipped.add(id(value))
-        defining = frozenset(_package(type(x).__module__) for x in holders.values())
+        defining = frozenset(_packages.package_of(type(x).__module__) for x in holders.values())
         self._namespaces = _namespaces(defining, len(sys.modules))
         self._before = self._read()  # it keeps the ids of the tensors in use
         self._versions = {place: _versions(x) for place, x in self._before.items()}
@@ -92,15 +92,11 @@ def _namespaces(defining: frozenset[str], _module_count: int) -> list[ModuleType
         if type(module) is not ModuleType:  # a lazy module would load itself
             continue
         file = str(vars(module).get("__file__"))
-        is_script = file.endswith(".py") and "-packages" not in file
-        package = _package(name)
+        is_script = file.endswith(".py") and not _packages.is_installed(file)
+        package = _packages.package_of(name)
         if name == "__main__" or (package not in _LIBRARIES and (is_script or package in defining)):
             found.append(module)
     return found
-
-
-def _package(module_name: str) -> str:
-    return module_name.partition(".")[0]
 
 
 def _global_variables(namespaces: list[ModuleType]) -> Iterator[tuple[str, object]]:

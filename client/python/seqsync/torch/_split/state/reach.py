@@ -120,7 +120,7 @@ class Reach:
                     self.objects[f"{path}.{name}"] = hooks
                     self._push(f"{path}.{name}", enumerate(hooks.values()), 0)
             if id(type(module)) not in self._seen:
-                self._packages.add(_package(type(module).__module__))
+                self._packages.add(_packages.package_of(type(module).__module__))
                 self._add_class(type(module))
 
     def _add_table(self, path: str, table: Any, values: dict[Any, Any], depth: int) -> None:
@@ -193,7 +193,8 @@ class Reach:
         if any(isinstance(value, _MACHINES) for value in vars(x).values()):
             self._machines.append(x)  # it follows what this rank has in its memory
             return
-        if _package(type(x).__module__) in _packages.PROCESS_OBJECTS:  # such as Lightning's trainer
+        package = _packages.package_of(type(x).__module__)
+        if package in _packages.PROCESS_OBJECTS:  # such as Lightning's trainer
             return
         self._add_class(type(x), only_named=True)
         if not path.startswith("function"):
@@ -240,11 +241,11 @@ class Reach:
 
     def _is_of_script(self, module_name: str) -> bool:
         """An installed package counts as the script's if it defines a module of the model."""
-        package = _package(module_name)
+        package = _packages.package_of(module_name)
         if package in _LIBRARIES and package != "__main__":
             return False
         file = str(getattr(sys.modules.get(module_name), "__file__", ""))
-        return package in self._packages or "-packages" not in file
+        return package in self._packages or not _packages.is_installed(file)
 
     def _restricted(self, path: str, owner: object) -> set[str]:
         """Adds a table with only those attributes of `owner` that the code names."""
@@ -311,10 +312,6 @@ def _method_of(x: Any) -> Any:
     if isinstance(x, property):
         return x.fget
     return x if isinstance(x, types.FunctionType) else None
-
-
-def _package(module_name: str) -> str:
-    return module_name.partition(".")[0]
 
 
 @functools.lru_cache(maxsize=8192)
