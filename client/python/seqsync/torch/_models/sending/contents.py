@@ -28,7 +28,7 @@ SEQUENCES = list, deque, set
 
 
 class Names:
-    """Some attributes of an object, a class or a Python module. With None, all of them."""
+    """Selects some attributes of an object, a class or a Python module, or with None all."""
 
     def __init__(self, owner: object, names: Collection[str] | None) -> None:
         self.owner = owner
@@ -50,7 +50,7 @@ class Key(enum.Enum):
 
 
 class Items(NamedTuple):
-    """The change of a sequence."""
+    """Describes the change of a list, a deque or a set."""
 
     are_appended: bool  # or else they replace all
     items: list[Any]

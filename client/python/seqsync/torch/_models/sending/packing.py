@@ -22,7 +22,7 @@ from seqsync.torch._transport.group import Group
 
 
 class Packed(NamedTuple):
-    """A pickle that refers to its tensors by their position."""
+    """Holds a value as a pickle that refers to its tensors by their position."""
 
     data: bytes
     tensors: list[Tensor]
@@ -120,7 +120,7 @@ def _writes(packed: Packed) -> list[tuple[int, int]]:
 
 
 class _Header(NamedTuple):
-    """A tensor without its elements."""
+    """Describes a tensor without its elements, so that a receiver can allocate it."""
 
     shape: torch.Size
     strides: tuple[int, ...]  # they decide which element gets which random number

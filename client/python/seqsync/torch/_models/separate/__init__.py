@@ -1,1 +1,1 @@
-"""`per_rank_batches="separate"`: data parallelism in which ranks help with long calls."""
+"""Implements `per_rank_batches="separate"`, in which ranks help with each other's long calls."""

@@ -45,7 +45,7 @@ from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 
 
 class _RankCall(NamedTuple):
-    """The call that this rank's script has made."""
+    """Describes the call that this rank's script has made."""
 
     module: nn.Module
     path: str  # of the module
@@ -79,7 +79,7 @@ class SeparateAdapter(Adapter):
 
     @functools.cached_property
     def _trials(self) -> dict[tuple[str, bool], str | None]:
-        """The obstacle that a module's first call has shown, by its path and its training mode."""
+        """Returns the obstacle of each module's first call, by its path and its training mode."""
         return {}
 
     def install(self) -> None:

@@ -46,7 +46,7 @@ class _Junction(torch.autograd.Function):
 
 
 class Chain:
-    """The token of one rank, during one call of its script."""
+    """Holds the token of one rank during one call of its script."""
 
     def __init__(self, inputs: Sequence[Tensor], device: torch.device) -> None:
         self._token = torch.empty(0, device=device, requires_grad=True)
@@ -136,7 +136,7 @@ def dividing_gradients(
 
 @contextlib.contextmanager
 def dividing_inner_passes(model: nn.Module, ranks: int) -> Iterator[None]:
-    """Does the same for reentrant checkpoints, which reach parameters in passes of their own."""
+    """Divides the gradients of reentrant checkpoints, which run backward passes of their own."""
     pass_id = compat.backward_pass_id()
 
     def divide(parameter: Tensor, grad: Tensor | None) -> Tensor | None:

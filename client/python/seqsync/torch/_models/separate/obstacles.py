@@ -117,7 +117,10 @@ class Trial:
 
 
 def _check_no_reducing_hook(context: Context) -> None:
-    """With reentrant checkpoints, a hook would run once for each call that a rank computes."""
+    """Raises if a parameter has a hook that may reduce its gradient.
+
+    With reentrant checkpoints, a hook would run once for each call that a rank computes.
+    """
     if name := _hooked_parameter(context, compat.accumulation_hooks):
         raise UnsupportedError(
             'per_rank_batches="separate" does not work with an optimizer that reduces gradients in '

@@ -43,7 +43,7 @@ from seqsync.torch._sharded.tensor import full_tensor
 
 
 class SharedModel(NamedTuple):
-    """The model whose calls the ranks share, and where a call reports what it has shown."""
+    """Describes the model whose calls the ranks share, to which a call reports its findings."""
 
     adapter: AdapterState
     subgroups: Subgroups
@@ -52,7 +52,7 @@ class SharedModel(NamedTuple):
 
 
 class _Members:
-    """The ranks of one call."""
+    """Holds the ranks that compute one call, and sends them the values of its owner."""
 
     def __init__(self, subgroup: Subgroup, owner: int) -> None:
         self.group = subgroup.group
@@ -140,7 +140,10 @@ def _random_state_of_owner(members: _Members) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _own_autocast_cache() -> Iterator[None]:
-    """Calls must not share the cast of a weight, since their gradients are divided differently."""
+    """Clears autocast's cache before and after a call.
+
+    Calls must not share the cast of a weight, since their gradients are divided differently.
+    """
     torch.clear_autocast_cache()
     try:
         yield

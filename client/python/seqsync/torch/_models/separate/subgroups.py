@@ -1,4 +1,4 @@
-"""The subgroups of consecutive ranks that compute calls together. Each has a context and a job."""
+"""Opens the subgroups of ranks that compute calls together. Each has a context and a job."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ SUBGROUPS_MAX = 128
 
 
 class Subgroup:
-    """Its context only splits calls. That of all ranks averages the gradients."""
+    """A subgroup is a range of consecutive ranks that compute calls together.
+
+    Its context only splits calls. The context of all ranks averages the gradients.
+    """
 
     def __init__(self, parent: Context, ranks: range, name: str) -> None:
         self.ranks = ranks
@@ -68,9 +71,9 @@ class Subgroups:
         return self._open[ranks]
 
     def open_communicators(self) -> None:
-        """Lets NCCL take its memory before the model does, which it could not after hours of
-        training. Collective.
+        """Opens the communicators of all subgroups in advance. Collective.
 
+        NCCL thus takes its memory before the model does. After hours of training, none may be left.
         A job has one subgroup less than it has ranks. If those are too many, none opens here.
         """
         runtime = self._context.runtime

@@ -6,6 +6,9 @@
 They are the global variables and class attributes of the script, and the attributes of the model
 that are no data, with their closures. A write shows in a comparison of their contents before and
 after a call.
+
+Nothing here is lent or undone. The watch skips libraries and reads only a part of a large variable.
+A write that it misses draws no warning, and only `verify` shows its effect on the result.
 """
 
 from __future__ import annotations
@@ -37,10 +40,13 @@ class Write(NamedTuple):
 
 
 class UnsentWatch:
-    """Tells later which of these places have changed."""
+    """Tells later which of the places that are not sent have changed."""
 
     def __init__(self, holders: Mapping[str, object], skips_attributes: bool = False) -> None:
-        """With `skips_attributes`, a global name for the value of an attribute is not watched."""
+        """Reads the places that the `holders` of a model's state can reach.
+
+        With `skips_attributes`, a global name for the value of an attribute is not watched.
+        """
         self._skipped = set(map(id, holders.values()))
         self._attributes = {}
         self._closures = {}
@@ -136,7 +142,10 @@ def _contents(variable: object, skipped: Collection[int]) -> Contents:
 
 
 def _name(key: object) -> str:
-    """The text of another key might be long, or show an address."""
+    """Returns the part of a path that stands for `key`.
+
+    An object is named by its class, since its text might be long or show an address.
+    """
     return str(key) if is_scalar(key) or isinstance(key, tuple) else type(key).__name__
 
 

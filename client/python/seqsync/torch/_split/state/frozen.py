@@ -19,10 +19,12 @@ from seqsync.torch._transport.parts import parts_of
 
 
 class FrozenWeights:
-    """Those of one call. Creating it is collective.
+    """Finds the frozen weights in which the ranks differ at one call, and lends them for turns.
+
+    All ranks of the group must construct it together.
 
     Args:
-        runtime: That of the model.
+        runtime: The runtime of the model.
         unused: The ids of the weights that the call cannot reach.
         lends_all: Whether the trainable weights may differ too.
         wait_for_threads: Lets a block swapper finish, whose memory holds another block until then.
@@ -93,7 +95,10 @@ class FrozenWeights:
         self._borrowed = None
 
     def _parts(self) -> list[Tensor]:
-        """`data` is wherever a block swapper has put it, and a write to it voids no graph."""
+        """Returns the tensors that hold the elements of the differing weights.
+
+        `data` is wherever a block swapper has put it, and a write to it voids no graph.
+        """
         return [part.data for x in self._weights for part in parts_of(x)]
 
     def _settle(self) -> None:

@@ -4,8 +4,20 @@
     SETTINGS["strength"]                # a global variable that a method names
     lambda _, x, y: taken.append(y)     # the closure of a hook
 
-Each object gets a path, which is the same on all ranks. The search only decides what a turn gets
-from its owner. operands.py notices a value that it has missed.
+Each object gets a path, which is the same on all ranks.
+
+Note [Missed state]
+Python cannot tell in advance what a call will read, so this search is an estimate. It follows the
+names in the bytecode, skips libraries and objects with threads, and limits the depth and the sizes.
+It only decides what a turn gets from its owner. Its mistakes have these effects:
+
+- An object that the call does not use is saved and lent in vain.
+- A missed value that differs between the ranks gives them different operators or operands.
+  turns/operands.py compares those, and raises.
+- A missed write is not undone. If the model computes with the written value, a repeated pass
+  differs from the first one, and turns/operands.py raises too.
+- Nothing notices a missed write that only the script reads, such as that of a counter. It happens
+  once in each pass.
 """
 
 from __future__ import annotations
@@ -50,7 +62,7 @@ _MACHINES = concurrent.futures.Executor, threading.Thread, torch.Stream, torch.c
 
 
 class Reach:
-    """What `module` and the `others`, such as functions among its arguments, refer to."""
+    """Collects the objects that `module` and the `others`, such as its arguments, refer to."""
 
     def __init__(self, module: nn.Module, others: Iterable[object] = ()) -> None:
         self.objects: dict[str, Any] = {}  # by path
@@ -87,7 +99,7 @@ class Reach:
         return {path: p for path, p in self.weights.items() if type(p) is nn.Parameter}
 
     def _add_sharded_weights(self, module: nn.Module) -> None:
-        """FSDP2 puts gathered copies in their place for a while."""
+        """Adds the sharded weights of FSDP2, which a module does not show while it is gathered."""
         for position, entry in enumerate(compat.fsdp_parameters(module)):
             self.weights[f"number {position} of FSDP2"] = entry.sharded
             self._seen.update(entry.ids, [id(entry.sharded)])
@@ -240,7 +252,11 @@ class Reach:
                 self._add_table(f"{path}.{name}", cell, contents.read(cell), 0)
 
     def _is_of_script(self, module_name: str) -> bool:
-        """An installed package counts as the script's if it defines a module of the model."""
+        """Returns whether the variables of a Python module are searched.
+
+        Those of an installed package are only if it defines a module of the model. See Note [Missed
+        state].
+        """
         package = _packages.package_of(module_name)
         if package in _LIBRARIES and package != "__main__":
             return False
@@ -259,7 +275,11 @@ class Reach:
         return self._tables[id(owner)][2]
 
     def _named_attributes(self, table: Names) -> set[str]:
-        """In `self.data`, the name does not stand for a global variable of the same file."""
+        """Returns the attributes of the table's owner that any code found so far names.
+
+        A Python module has none unless the code refers to it, since the `data` of `self.data` is
+        not a global variable of the same file.
+        """
         is_only_home = (
             isinstance(table.owner, types.ModuleType) and id(table.owner) not in self._seen
         )
@@ -316,7 +336,11 @@ def _method_of(x: Any) -> Any:
 
 @functools.lru_cache(maxsize=8192)
 def _names_in(code: types.CodeType) -> tuple[frozenset[str], frozenset[str]]:
-    """Returns the global variables and the attributes that `code` names."""
+    """Returns the global variables and the attributes that `code` names.
+
+    The bytecode does not show a name in a string, as in `getattr(settings, name)`. Note [Missed
+    state] says what catches that.
+    """
     variables = set()
     attributes = set()
     for instruction in dis.get_instructions(code):

@@ -44,7 +44,7 @@ _described = WeakIdKeyDictionary()  # the stamp and the description of each larg
 
 
 class Lent(NamedTuple):
-    """The values of an owner that another rank may not have."""
+    """Holds the values of an owner that another rank may not have."""
 
     values: dict[str, dict[Any, Any]]  # by the path of their table, and their key
     keys: dict[str, list[Any]]  # all that those tables have
@@ -53,7 +53,7 @@ class Lent(NamedTuple):
 
 
 class SavedState:
-    """This rank's state at a call.
+    """Saves this rank's state at a call, so that passes can run after the script has gone on.
 
     Args:
         reach: Where the state is.
@@ -83,7 +83,10 @@ class SavedState:
             self._on_host = {path: x.detach().to("cpu", copy=True) for path, x in floats.items()}
 
     def _add_weights(self, changing: set[str]) -> None:
-        """A call may update a momentum encoder, or normalize its weights."""
+        """Saves the weights that calls are known to change, and watches the others.
+
+        A call may update a momentum encoder, or normalize its weights.
+        """
         named = self._reach.weights
         weight_access.watch(named.values())
         self.weights = weight_access.WeightsAtCall(named)
@@ -121,7 +124,11 @@ class SavedState:
         return Lent(values, keys, generators, with_graph)
 
     def _descriptions(self) -> dict[tuple[str, Any], str]:
-        """A large constant, such as a table of positions, is read only after a counted write."""
+        """Returns a text for each mutable value, by which the ranks compare it.
+
+        A large constant, such as a table of positions, is read again only after a write that
+        PyTorch has counted. For other writes, see Note [Missed state] in reach.py.
+        """
         constants = {id(x) for x in self._constants.values()}
         found = {}
         for place, x in self._reach.data.items():
@@ -137,7 +144,10 @@ class SavedState:
         return found
 
     def _let_go_of(self, with_graph: list[tuple[str, Any]]) -> None:
-        """Each graph would keep the call that has made it, and so all calls before that one."""
+        """Drops the saved values that have a graph, now that they are lent.
+
+        Each graph would keep the call that has made it, and so all calls before that one.
+        """
         for path, key in with_graph:
             x = self._reach.data[path, key]
             self._reach.data[path, key] = None
@@ -247,7 +257,11 @@ class SavedState:
     def _check_constants(
         self, writes: dict[str, int], data_writes: weight_access.DataWrites, present: View
     ) -> None:
-        """Starts to copy those that a pass has changed, if it has their earlier values."""
+        """Starts to save the weights and large tensors that a pass has changed.
+
+        They were assumed to be constant. Only the first pass has their earlier values, so a change
+        that begins in a later pass raises.
+        """
         on_host, self._on_host = self._on_host or {}, None
         for tensors in (self._constants, self._weights):
             for path, x in list(tensors.items()):
@@ -292,7 +306,11 @@ def _are_equal(x: Tensor, y: Tensor) -> bool:
 
 
 def _may_be_statistic(x: Tensor) -> bool:
-    """Quantized weights may be buffers, and are too large to copy."""
+    """Returns whether the first call keeps a copy of the large tensor `x`.
+
+    Quantized weights may be buffers, and are too large to copy. If a pass does write to a tensor
+    without a copy, and PyTorch counts that write, `_check_constants` raises.
+    """
     return x.is_floating_point() and x.itemsize > 1
 
 
@@ -317,7 +335,11 @@ def _is_copied(x: Any, weights: set[int], at_any_size: bool) -> bool:
 
 
 def _is_own_work(value: object) -> bool:
-    """Returns whether `value` belongs to this process, as a future, a hook or a weight does."""
+    """Returns whether `value` belongs to this process, as a future, a hook or a weight does.
+
+    The write of such a value is not undone. If it was a result of the call after all, it has the
+    effects of a missed write. See Note [Missed state] in reach.py.
+    """
     if value is Key.ABSENT or isinstance(value, int | float | str | None):
         return False
     if callable(value):
