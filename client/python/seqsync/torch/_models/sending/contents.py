@@ -45,6 +45,9 @@ class Names:
         return {name: attributes[name] for name in self.names if name in attributes}
 
 
+_TABLES = dict, Names
+
+
 class Key(enum.Enum):
     ABSENT = 0
 
@@ -59,8 +62,15 @@ class Items(NamedTuple):
 Edit = dict[Any, Any] | Items  # the former has the new value of each changed key
 
 
+def is_opaque(x: object) -> bool:
+    """Returns whether `x` is a tensor, an array or a generator. Most objects are tables."""
+    return not isinstance(x, _TABLES) and isinstance(x, OPAQUE)
+
+
 def read(x: Any) -> Any:
     """Returns the contents of `x`: a dict, a list, or something opaque."""
+    if type(x) is dict:
+        return x.copy()
     if isinstance(x, dict):
         return dict(x.items() if isinstance(x, OrderedDict) else dict.items(x))
     if isinstance(x, Names):
@@ -99,7 +109,7 @@ def holds(x: Any, contents: Any) -> bool:
 
 def write(x: Any, contents: Any) -> None:
     """Gives `x` the `contents` that `read` has returned for it or for one of its kind."""
-    if isinstance(x, OPAQUE):
+    if is_opaque(x):
         _write_opaque(x, contents)
     elif isinstance(x, SEQUENCES):
         apply(x, Items(False, contents))

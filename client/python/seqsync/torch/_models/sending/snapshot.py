@@ -57,7 +57,7 @@ class StateSnapshot:
 
     def add(self, path: str, x: object, saved: Any) -> None:
         """Adds the object `x`, whose contents the caller has `saved` earlier."""
-        objects = self.opaque if isinstance(x, contents.OPAQUE) else self.containers
+        objects = self.opaque if contents.is_opaque(x) else self.containers
         objects[path] = x
         self.saved[path] = saved
 

@@ -128,6 +128,7 @@ class CallState:
         for (path, name), value in self._values.items():
             view[path][name] = value
         own = StateSnapshot(self._tables)  # keeping it would keep the graphs of earlier calls
+        view = {path: x for path, x in view.items() if contents.edit_between(own.saved[path], x)}
 
         def save_end(swap: snapshot.Swap) -> None:
             self._values = _values_in(own.saved | swap.end)

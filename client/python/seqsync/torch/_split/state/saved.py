@@ -66,7 +66,7 @@ class SavedState:
         self._constants: dict[str, Tensor] = {}
         weights = _addresses_of_weights(reach)
         for path, x in reach.objects.items():
-            is_container = not isinstance(x, contents.OPAQUE)
+            is_container = not contents.is_opaque(x)
             if is_container or _is_copied(x, weights, path in (changing or ())):
                 self.objects[path] = x
             elif isinstance(x, Tensor) and _is_copied(x, weights, True):
@@ -182,7 +182,7 @@ class SavedState:
                 else:
                     table[key] = own_device.restored(value, device)
                 new_objects |= inside
-        return view, {k: x for k, x in new_objects.items() if not isinstance(x, contents.OPAQUE)}
+        return view, {k: x for k, x in new_objects.items() if not contents.is_opaque(x)}
 
     def _own_keys(self, path: str) -> list[Any]:
         """Returns the keys of a table whose values could have been sent."""
