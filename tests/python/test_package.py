@@ -33,6 +33,7 @@ def test_import_loads_neither_torch_nor_the_libraries(place):
     finish(place.python(f"MAPS = '/proc/self/maps'\n{check}"))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("by_pip", [False, True])
 def test_a_source_build_names_the_missing_packages(place, by_pip):
     command = ["cmake", "-S", TOP, "-B", "build", f"-DSKBUILD={by_pip}"]
@@ -46,6 +47,14 @@ def test_a_source_build_names_the_missing_packages(place, by_pip):
     assert optional & set(named) == (set() if by_pip else optional)
     assert {"libzmq3-dev", "libopenblas-pthread-dev"} <= set(named)
     assert set(named) <= set((TOP / "deploy" / "install-deps").read_text().split())
+
+
+def test_an_editable_install_works(place):
+    tools = TOP / ".cache/wheel-tools"
+    build = TOP / "build/release"
+    if not (tools.is_dir() and (build / "wheel-files").is_dir()):
+        pytest.skip("it reuses the tools and the objects of deploy/build-wheel, which has not run")
+    finish(place.start(TOP / "tests/package/editable.sh", tools, build))
 
 
 @installed
@@ -79,6 +88,7 @@ def test_the_commands_are_on_the_path(place):
     assert finish(run)[0].count("] 2\n") == 2
 
 
+@pytest.mark.thorough
 @installed
 @pytest.mark.slow
 def test_openblas_is_private_and_starts_no_threads(place):

@@ -11,7 +11,25 @@ from pathlib import Path
 
 from seqsync.errors import Error
 
-NATIVE = Path(__file__).absolute().parent / "_native"
+
+def _find_native() -> Path:
+    """Returns the folder of the C programs and libraries.
+
+    `pip install -e .` leaves this file in the checkout, and puts that folder into site-packages.
+    """
+    beside = Path(__file__).absolute().parent / "_native"
+    if beside.is_dir():
+        return beside
+
+    from importlib import metadata  # It is slow to import, and a wheel does not need it.
+
+    try:
+        return Path(str(metadata.distribution("seqsync").locate_file("seqsync/_native")))
+    except metadata.PackageNotFoundError:
+        return beside
+
+
+NATIVE = _find_native()
 
 
 def _load(name: str) -> ctypes.CDLL:
