@@ -47,6 +47,7 @@ JOBS = {
     "5f1cce2": (llama, bloom, plain, mmdit),
     "022cc5ab": (llama, bloom, plain, mmdit, checkpointed, separate),
     "a165be47": (llama, bloom, plain, mmdit, checkpointed, separate),
+    "07dc2b9a": (llama, bloom, plain, mmdit, checkpointed, separate),
 }
 
 
@@ -57,9 +58,12 @@ def compressed(job):
     return torch.frombuffer(bytearray(zlib.compress(file.getvalue())), dtype=torch.uint8)
 
 
+def versions():
+    return {x.__name__: x.__version__.partition("+")[0] for x in (torch, transformers)}
+
+
 def main(release):
-    libraries = torch, transformers
-    stored = {"versions": {x.__name__: x.__version__.partition("+")[0] for x in libraries}}
+    stored = {"versions": versions()}
     for build in JOBS[release]:
         torch.manual_seed(0)
         job, draw = build()

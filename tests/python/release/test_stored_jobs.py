@@ -38,13 +38,16 @@ JOBS = [
     *(("5f1cce2", name) for name in ("llama", "bloom", "plain", "mmdit")),
     *(("022cc5ab", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
     *(("a165be47", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
+    *(("07dc2b9a", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
 ]
+FOR_EVERY_COMMIT = ("a3e76d3", "llama"), ("a3e76d3", "explicit"), ("07dc2b9a", "checkpointed")
 # For each release, the file that says how its jobs went on.
 CONTINUED = {
     "a3e76d3": "continued.pt",
     "5f1cce2": "5f1cce2.pt",
     "022cc5ab": "022cc5ab.pt",
     "a165be47": "a165be47.pt",
+    "07dc2b9a": "07dc2b9a.pt",
 }
 
 
@@ -55,7 +58,11 @@ def numbers(name):
 def unpickled(release, name):
     if release == "a3e76d3":
         return torch.load(FOLDER / f"{name}.pt", weights_only=False)
-    compressed = bytes(numbers(CONTINUED[release])[name]["pickle"].tolist())
+    return decompressed(numbers(CONTINUED[release])[name]["pickle"])
+
+
+def decompressed(tensor):
+    compressed = bytes(tensor.tolist())
     return torch.load(io.BytesIO(zlib.decompress(compressed)), weights_only=False)
 
 
@@ -114,7 +121,23 @@ def skip_with_older_libraries(release):
             pytest.skip(f"the pickles hold objects of {library} {version}; this one is older")
 
 
-@pytest.mark.parametrize(("release", "name"), JOBS)
+def load_all():
+    return [isinstance(unpickled(*job)["model"], torch.nn.Module) for job in JOBS]
+
+
+def test_every_pickle_loads(ranks):
+    for release in CONTINUED:
+        skip_with_older_libraries(release)
+    assert all(ranks(load_all, workers=1)[0])
+
+
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [
+        pytest.param(*job, marks=() if job in FOR_EVERY_COMMIT else pytest.mark.thorough)
+        for job in JOBS
+    ],
+)
 def test_a_pickled_job_goes_on(ranks, release, name):
     skip_with_older_libraries(release)
     assert_split(ranks(go_on, release, name))
@@ -129,7 +152,7 @@ def go_on_with_separate_batches(release):
         assert_close(torch.tensor(losses), torch.tensor(expected["losses"]))
 
 
-@pytest.mark.parametrize("release", ["022cc5ab", "a165be47"])
+@pytest.mark.parametrize("release", ["022cc5ab", "a165be47", "07dc2b9a"])
 def test_a_pickled_job_with_separate_batches_goes_on(ranks, release):
     skip_with_older_libraries(release)
     ranks(go_on_with_separate_batches, release)

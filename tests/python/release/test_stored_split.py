@@ -1,0 +1,67 @@
+"""Models that a release saved whole under SEQSYNC_SPLIT go on with that release's numbers."""
+
+import pickle
+
+import pytest
+import torch
+import torch.distributed as dist
+from release_jobs import TOKENS, train
+from test_stored_jobs import (
+    assert_continues,
+    assert_split,
+    count_rows,
+    decompressed,
+    numbers,
+    skip_with_older_libraries,
+)
+from torch.nn.parallel import DistributedDataParallel
+from turns.support import launch as launch
+from turns.support import set_variable
+
+RELEASE = "07dc2b9a"
+# For each pickle, a module that sees only this rank's tokens in a turn.
+SHARDED = {
+    "bare": "layers.1.linear1",
+    "ddp": "layers.1.linear1",
+    "llama": "model.layers.1.mlp.up_proj",
+}
+
+
+def go_on(name, has_variable):
+    """Returns the number of this rank's tokens in the last forward pass of the training."""
+    if has_variable:
+        set_variable(2)
+    stored = numbers(f"{RELEASE}_split.pt")[name]
+    job = decompressed(stored["pickle"])
+    job = pickle.loads(pickle.dumps(job))  # this version can store it again
+    if name != "ddp":
+        job["model"] = DistributedDataParallel(job["model"])
+    model = job["model"].module
+    rows = count_rows(model.get_submodule(SHARDED[name]))
+
+    expected = stored | {"losses": stored["losses"][dist.get_rank()]}
+    assert_continues(model, train(job, stored["batches"]), expected)
+    own = rows[-1]
+    if name == "llama" and dist.get_rank() == 0:  # one rank alone can generate
+        prompt = stored["generated"][:, :TOKENS]
+        ids = model.eval().generate(prompt, max_new_tokens=4, do_sample=False)
+        assert torch.equal(ids, stored["generated"])
+    return own
+
+
+@pytest.mark.parametrize("name", SHARDED)
+def test_it_trains_whole_without_the_variable(launch, name):
+    skip_with_older_libraries(RELEASE)
+    assert launch(go_on, name, False) == [TOKENS, TOKENS]
+
+
+@pytest.mark.parametrize("name", ["bare", "llama"])
+def test_it_is_split_with_the_variable(launch, name):
+    skip_with_older_libraries(RELEASE)
+    assert_split(launch(go_on, name, True))
+
+
+def test_a_loaded_ddp_has_the_same_numbers_with_the_variable(launch):
+    """The variable watches the constructor of DDP, which unpickling does not call."""
+    skip_with_older_libraries(RELEASE)
+    launch(go_on, "ddp", True)
