@@ -38,13 +38,13 @@ def seed(value):
     random.seed(value)
 
 
-def instance(name, padded=False):
-    """The same model and keyword arguments at every call."""
-    return prepare(cases()[name].build, padded)
+def instance(name, padded=False, variant=0):
+    """The same model and keyword arguments at every call with this `variant`."""
+    return prepare(cases()[name].build, padded, variant)
 
 
-def prepare(build, padded=False):
-    seed(0)
+def prepare(build, padded=False, variant=0):
+    seed(variant)
     with contextlib.ExitStack() as stack:
         stack.push(nn.modules.module.register_module_parameter_registration_hook(_limit_size))
         torch.use_deterministic_algorithms(True)  # which fills torch.empty() with NaN

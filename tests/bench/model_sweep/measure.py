@@ -140,6 +140,16 @@ def split(name, padded=False):
     return Run(values, _flops(model, inputs), share, gather)
 
 
+def in_ddp(name, padded=False):
+    """Runs a step of DDP, in which each rank has inputs of its own. SEQSYNC_SPLIT may split it."""
+    model, _ = catalogue.instance(name, padded)
+    _, inputs = catalogue.instance(name, padded, variant=torch.distributed.get_rank())
+    wrapper = torch.nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+    outputs = _step(wrapper, inputs)
+    share = seqsync.torch.explain(model).split_share if "SEQSYNC_SPLIT" in os.environ else None
+    return Run(_values(model, inputs, outputs, padded), reported_share=share)
+
+
 def _size(array):
     return float(np.abs(array[np.isfinite(array)].astype(np.float64)).max(initial=0))
 

@@ -185,10 +185,10 @@ def _engine(net, optimizer, wrapper, accumulation, options):
     zero |= {"stage3_param_persistence_threshold": 0, "stage3_prefetch_bucket_size": 1000}
     if wrapper.endswith("offload"):
         zero["offload_optimizer"] = {"device": "cpu"}
-    config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": zero, **options}
+    config = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": zero}
     config |= {"gradient_accumulation_steps": accumulation, "gradient_clipping": 0.05}
     config |= {"zero_allow_untested_optimizer": True, "zero_force_ds_cpu_optimizer": False}
-    return deepspeed.initialize(model=net, optimizer=optimizer, config=config)[0]
+    return deepspeed.initialize(model=net, optimizer=optimizer, config=config | options)[0]
 
 
 def weights_of(net):

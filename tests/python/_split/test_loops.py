@@ -254,7 +254,7 @@ def _lightning():
     assert split["steps"] == plain["steps"] == 4
 
 
-@thorough
+@pytest.mark.xdist_group("frameworks")
 def test_the_step_of_lightning_runs_once(launch):
     importlib.import_module("lightning")
     launch(_lightning)

@@ -16,6 +16,12 @@ VALUES = {
     "precision": ["float32", "bfloat16"],
     "accumulation": ["none", "synced", "no_sync"],
 }
+# SEQSYNC_SPLIT needs a wrapper, and chooses the transport itself.
+VALUES_WITH_VARIABLE = VALUES | {
+    "mode": ["variable"],
+    "wrapper": ["ddp", "fsdp2", "zero2", "zero3"],
+    "transport": ["auto"],
+}
 # DeepSpeed turns off an autocast around its engine, and decides itself when to reduce.
 IMPOSSIBLE = [
     {("wrapper", zero), other}
@@ -81,10 +87,10 @@ class Combination:
         return None
 
 
-def draw(seed):
+def draw(seed, table=VALUES):
     rng = random.Random(seed)
     while True:
-        choices = {name: rng.choice(values) for name, values in VALUES.items()}
+        choices = {name: rng.choice(values) for name, values in table.items()}
         if not any(pair <= set(choices.items()) for pair in IMPOSSIBLE):
             return Combination(seed, **choices)
 

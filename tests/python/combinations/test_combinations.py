@@ -22,14 +22,15 @@ SEEDS = [
     5, 9, 13, 31, 49, 66, 67, 75, 78, 98, 99, 128, 133, 180, 196, 197, 215, 228, 238, 247, 270,
     301, 305, 335, 353, 369, 491, 519, 552, 612, 662, 904, 971,
 ]  # fmt: skip
+# These cover every value under SEQSYNC_SPLIT, and have lines there too.
+SEEDS_WITH_VARIABLE = [1016, 1045, 1084, 1106, 1218, 1320, 1455, 1584, 1905, 1958]
 
 
-def cases():
-    seeds = SEEDS
+def cases(seeds, table):
     if given := os.environ.get("SEQSYNC_TEST_SEEDS"):
         first, _, last = given.partition("-")
         seeds = range(int(first), int(last or first) + 1)
-    for combination in map(drawing.draw, seeds):
+    for combination in (drawing.draw(seed, table) for seed in seeds):
         marks = [pytest.mark.xdist_group("frameworks")] if combination.has_zero else []
         yield pytest.param(combination, id=str(combination), marks=marks)
 
@@ -51,7 +52,10 @@ def train_and_compare(combination):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("combination", list(cases()))
+@pytest.mark.parametrize(
+    "combination",
+    [*cases(SEEDS, drawing.VALUES), *cases(SEEDS_WITH_VARIABLE, drawing.VALUES_WITH_VARIABLE)],
+)
 def test_a_combination_trains_as_one_process(request, launch, combination):
     if combination.has_zero:
         request.getfixturevalue("with_deepspeed")
@@ -62,6 +66,13 @@ def test_a_combination_trains_as_one_process(request, launch, combination):
 def test_the_seeds_cover_every_pair_of_values():
     covered = set().union(*(drawing.covered_pairs(drawing.draw(seed)) for seed in SEEDS))
     assert drawing.possible_pairs() - covered == set()
+
+
+def test_the_seeds_with_the_variable_cover_every_value():
+    table = drawing.VALUES_WITH_VARIABLE
+    drawn = [drawing.draw(seed, table) for seed in SEEDS_WITH_VARIABLE]
+    for name, values in table.items():
+        assert {getattr(combination, name) for combination in drawn} == set(values)
 
 
 def train_with_a_doubled_gradient():

@@ -2,12 +2,14 @@
 
 import contextlib
 import functools
+import os
 from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
 from _models.test_separate import BOTH, FIRST, SECOND, force
 from torch.utils import checkpoint
+from turns.support import set_variable
 
 import seqsync.torch
 from combinations import wrappers
@@ -90,13 +92,18 @@ def seqsync_options(combination):
 
 def prepare(combination):
     """Returns the module and its wrapper."""
+    if combination.mode == "variable":
+        os.environ["SEQSYNC_KEEP_ATTENTION"] = str(int(combination.keep_attention))
+        os.environ["SEQSYNC_TILE_TOKENS"] = str(combination.tile_tokens or "")
+        os.environ["SEQSYNC_SPLIT_ABOVE"] = "0"  # so that each batch gets a turn
+        set_variable(combination.ranks)
     family, module = MODELS[combination.model], build(combination)
     if combination.checkpoints != "none":
         family.enable_checkpoints(module, checkpoint_options(combination.checkpoints))
     if combination.compiler != "none":
         for layer in family.layers(module):
             layer.compile(backend=combination.compiler)
-    if combination.mode != "turns":
+    if combination.mode not in ("turns", "variable"):
         seqsync.torch.parallelize(module, **seqsync_options(combination))
     return module, wrappers.wrap(combination, module, family.layers(module))
 

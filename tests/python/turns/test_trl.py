@@ -17,7 +17,7 @@ import seqsync.torch
 from turns.support import launch as launch
 from turns.test_trainer import EVALUATING, compare, trained
 
-pytestmark = [pytest.mark.slow, pytest.mark.thorough]
+pytestmark = pytest.mark.slow
 
 TEMPLATE = "{% for x in messages %}{{ x.content }} {% endfor %}"
 SAMPLING = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2}
@@ -165,18 +165,26 @@ def imported():
         importlib.import_module(f"trl.trainer.{kind}_trainer")
 
 
+@pytest.mark.xdist_group("frameworks")
+def test_sft(launch, tmp_path):
+    launch(compare, functools.partial(of_all, {"SFT": case("SFT", texts)}), tmp_path)
+
+
 @pytest.mark.oldest
+@pytest.mark.thorough
 def test_the_usual_trainers(launch, tmp_path):
     launch(compare, functools.partial(of_all, USUAL), tmp_path)
 
 
 @needs("trl", "1.20", "these trainers")
 @pytest.mark.parametrize("cases", [OTHERS, EXPERIMENTAL], ids=["stable", "experimental"])
+@pytest.mark.thorough
 def test_the_other_trainers(launch, tmp_path, cases):
     launch(compare, functools.partial(of_all, cases), tmp_path)
 
 
 @needs("trl", "1.20", "the fused head")
+@pytest.mark.thorough
 def test_sft_and_dpo_need_no_replay(launch, tmp_path):
     cases = {name: (USUAL | OTHERS)[name] for name in ("SFT", "DPO, LoRA")}
     lines, _ = launch(compare, functools.partial(of_all, cases), tmp_path)
@@ -197,6 +205,7 @@ def with_subclass_of_sft(folder):
     return {"subclass": trained(trainer)}
 
 
+@pytest.mark.thorough
 def test_a_subclass_is_not_trusted_for_its_ancestor(launch, tmp_path):
     launch(compare, with_subclass_of_sft, tmp_path)
 
@@ -221,5 +230,6 @@ def with_precomputed_reference(folder):
     return {"precomputed": results}
 
 
+@pytest.mark.thorough
 def test_the_precomputed_scores_of_dpo_are_split(launch, tmp_path):
     launch(compare, with_precomputed_reference, tmp_path)

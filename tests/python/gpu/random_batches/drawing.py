@@ -141,6 +141,20 @@ def draw(seed, shards=SHARDS):
     return launch
 
 
+def draw_for_variable(seed, shards=SHARDS):
+    """Returns a launch of one model, since the options of SEQSYNC_SPLIT hold for a process."""
+    rng = random.Random(seed)
+    ranks, nodes = _pick(rng, RANKS_AND_NODES)
+    capability = _pick(rng, CAPABILITIES)
+    options = _options(rng)
+    while options.kind == "explicit":
+        options = _options(rng)
+    options = dataclasses.replace(options, split="auto", placement="auto", turns=True)
+    steps = math.ceil(shards / ranks**2)
+    drawn = [[_batch(rng, options, ranks) for _ in range(ranks)] for _ in range(steps)]
+    return Launch(seed, ranks, nodes, capability, [Run(options, drawn)])
+
+
 def _pick(rng, weights):
     return rng.choices([*weights], [*weights.values()])[0]
 

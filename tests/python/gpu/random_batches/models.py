@@ -193,7 +193,7 @@ class VideoModel(nn.Module):
 def _video_loss(model, batch):
     samples = len(batch.words)
     sizes = [count * size for count, size in zip(batch.grid, PATCH, strict=True)]
-    clips = model.head.weight.new_zeros(samples, CHANNELS, *sizes)
+    clips = next(model.parameters()).new_zeros(samples, CHANNELS, *sizes)
     text = clips.new_zeros(samples, batch.padded_words, HIDDEN)
     is_word = _is_real(batch.words, batch.padded_words)
     return model(clips, text, None if is_word.all() else is_word.cuda()).float().square().mean()

@@ -33,6 +33,9 @@ SEEDS = {
     69: ["efficient: one query", "flash: one query"],
     73: ["cudnn: one head", "efficient: one head", "no kernel"],
 }
+# Under SEQSYNC_SPLIT, these have each kind of model, and three ranks. They have lines there too.
+SEEDS_WITH_VARIABLE = [1, 5, 6, 10, 13]
+SHARDS_WITH_VARIABLE = 16
 LLAMA_PACKS = drawing.draw(541, shards=12)
 
 
@@ -51,10 +54,13 @@ def run(gpus, launch, folder, train=training.train):
     pytest.fail(message, pytrace=False)
 
 
+def given_seeds():
+    first, _, last = os.environ.get("SEQSYNC_TEST_SEEDS", "").partition("-")
+    return range(int(first), int(last or first) + 1) if first else ()
+
+
 def cases():
-    if given := os.environ.get("SEQSYNC_TEST_SEEDS"):
-        first, _, last = given.partition("-")
-        seeds = range(int(first), int(last or first) + 1)
+    if seeds := given_seeds():
         drawn = [(drawing.draw(seed), []) for seed in seeds]
     else:
         drawn = [(drawing.draw(seed, SHARDS), edges) for seed, edges in SEEDS.items()]
@@ -67,6 +73,20 @@ def test_a_launch_trains_on_its_batches(gpus, tmp_path, launch, edges):
     counts = run(gpus, launch, tmp_path)
     print(launch, dict(sorted(counts.items())))
     assert [edge for edge in edges if not counts[edge]] == []
+
+
+def launches_with_variable():
+    if seeds := given_seeds():
+        return [drawing.draw_for_variable(seed) for seed in seeds]
+    return [drawing.draw_for_variable(seed, SHARDS_WITH_VARIABLE) for seed in SEEDS_WITH_VARIABLE]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("launch", launches_with_variable(), ids=str)
+def test_a_launch_trains_with_the_variable(gpus, tmp_path, launch):
+    counts = run(gpus, launch, tmp_path, training.train_with_variable)
+    print(launch, dict(sorted(counts.items())))
+    assert counts["split calls"]
 
 
 def test_packs_that_are_cut_next_to_an_end_train(gpus, tmp_path):

@@ -10,9 +10,12 @@ import mock_gpu
 import torch
 from mock_gpu import attention
 from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.nn.parallel import DistributedDataParallel
+from turns.support import set_variable
 
 import seqsync.torch
 from gpu.random_batches import drawing, models
+from gpu.support import process_group
 from seqsync.torch._core.gpu import cudnn_plans
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._transport import memory
@@ -22,20 +25,42 @@ MANY_SEGMENTS = 1000
 
 def train(launch, folder):
     """Returns the counts. A file in `folder` describes the step that this rank is in."""
-    note = folder / f"rank-{os.environ['RANK']}"
     counts = Counter()
     _observe_kernels(counts)
     _skip_checksums_of_zeros()
     for number, run in enumerate(launch.runs):
         model = _prepared(run.options)
         for index, batches in enumerate(run.steps):
-            lines = f"run {number}, step {index}", run.options, *map(drawing.describe, batches)
-            note.write_text("\n".join(map(str, lines)))
+            _note(folder, f"run {number}, step {index}", run.options, batches)
             counts.update(_step(model, run.options, batches))
         _context_of(model).close()
         del model
         gc.collect()
     return counts
+
+
+def train_with_variable(launch, folder):
+    """Does the same in a DDP script under SEQSYNC_SPLIT, which lets short batches run whole."""
+    ((options, steps),) = launch.runs
+    counts = Counter()
+    _observe_kernels(counts)
+    _skip_checksums_of_zeros()
+    os.environ["SEQSYNC_KEEP_ATTENTION"] = str(int(options.keep_attention))
+    os.environ["SEQSYNC_TILE_TOKENS"] = str(options.tile_tokens or "")
+    set_variable(launch.ranks)
+    process_group("nccl", folder)
+    model = DistributedDataParallel(models.build(options))
+    for index, batches in enumerate(steps):
+        _note(folder, f"step {index}", options, batches)
+        _both_passes(model, options, batches[int(os.environ["RANK"])])
+        _check_and_clear_gradients(model)
+    counts["split calls"] = seqsync.torch.explain(model).split_calls
+    return counts
+
+
+def _note(folder, title, options, batches):
+    lines = title, str(options), *map(drawing.describe, batches)
+    (folder / f"rank-{os.environ['RANK']}").write_text("\n".join(lines))
 
 
 def _arguments(options):
@@ -65,21 +90,31 @@ def _step(model, options, batches):
 
     counts = Counter()
     for batch in batches:
-        with mock_gpu.counting() as seen, _kernel_choice(options):
-            with torch.autocast("cuda", torch.bfloat16, enabled=options.dtype == "autocast"):
-                loss = models.loss_of(model, batch)
-            loss.backward()
-        assert not seen["findings"], "the mock has found a fault"
+        seen = _both_passes(model, options, batch)
         if adapter := Adapter.of(model):
             assert adapter.record.report(model, adapter.latest).split_share, "the call ran whole"
         counts[options.kind] += os.environ["RANK"] == "0"
         counts["no kernel"] += not seen["attention"]
         step = _context_of(model).runtime.latest_step
         counts["no token"] += bool(step and not len(step.indices))
+    _check_and_clear_gradients(model)
+    return counts
+
+
+def _both_passes(model, options, batch):
+    """Returns the counts of the mock."""
+    with mock_gpu.counting() as seen, _kernel_choice(options):
+        with torch.autocast("cuda", torch.bfloat16, enabled=options.dtype == "autocast"):
+            loss = models.loss_of(model, batch)
+        loss.backward()
+    assert not seen["findings"], "the mock has found a fault"
+    return seen
+
+
+def _check_and_clear_gradients(model):
     for name, parameter in model.named_parameters():
         assert parameter.grad is not None, f"{name} has no gradient"
     model.zero_grad()
-    return counts
 
 
 @contextlib.contextmanager

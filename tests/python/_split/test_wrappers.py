@@ -1,0 +1,43 @@
+"""Each wrapper averages the gradients of all turns, as it does those of one plain call.
+
+These are the few loops that run for every commit. test_loops.py has all of them, in the shares.
+"""
+
+import pytest
+from turns.support import launch as launch
+from turns.support import with_deepspeed as with_deepspeed
+from versions import needs
+
+from _split import loops
+from _split.support import compare, error
+
+
+def test_ddp(launch):
+    """DDP averages during the last turn of the first loop, and after that of the second."""
+    launch(compare, 2, [("DDP", loops.no_sync), ("DDP", loops.weights_outside_the_call)])
+
+
+@needs("torch", "2.6", "FSDP2 on CPUs")
+def test_fsdp(launch):
+    launch(compare, 2, [("FSDP2", loops.sync_chosen_after_the_call)])
+
+
+def accumulation_without_clipping(job):
+    """Clipping would hide a wrong scale. The second step does not call `engine.backward`."""
+    engine = job.wrap(accumulation=2, gradient_clipping=0)
+    for i in range(4):
+        loss = error(engine(job.batch()), 1)
+        if i < 2:
+            job.backward(loss, engine)
+        else:
+            loss.backward()
+        engine.step()
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("frameworks")
+@pytest.mark.parametrize(
+    "wrapper, loop", [("ZeRO-2", accumulation_without_clipping), ("ZeRO-3", loops.denoising)]
+)
+def test_zero(launch, with_deepspeed, wrapper, loop):
+    launch(compare, 2, [(wrapper, loop)])
