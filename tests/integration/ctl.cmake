@@ -2,7 +2,7 @@ set(here ${CMAKE_CURRENT_LIST_DIR})
 seqsync_test(test_seqctl LABEL integration tsan TIMEOUT 300
     SOURCES ${here}/test_seqctl.c
     LINK seqsync_test_support PkgConfig::JANSSON PkgConfig::ZMQ)
-seqsync_test(test_seqctl_run LABEL integration tsan TIMEOUT 300
+seqsync_test(test_seqctl_run LABEL integration tsan thorough TIMEOUT 300
     SOURCES ${here}/test_seqctl_run.c
     LINK seqsync_test_support)
 seqsync_test(test_seqsyncd LABEL integration TIMEOUT 120

@@ -8,6 +8,6 @@ seqsync_test(test_groups LABEL integration slow thorough TIMEOUT 900
     LINK seqsync_test_support PkgConfig::JANSSON)
 add_dependencies(test_groups group_worker seqsyncd seqctl)
 seqsync_program(transfer_worker SOURCES ${here}/transfer_worker.c LINK seqsync)
-seqsync_test(test_transfers LABEL integration SOURCES ${here}/test_transfers.c
+seqsync_test(test_transfers LABEL integration thorough SOURCES ${here}/test_transfers.c
     LINK seqsync_test_support PkgConfig::JANSSON)
 add_dependencies(test_transfers transfer_worker seqsyncd seqctl)

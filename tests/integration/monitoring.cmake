@@ -3,7 +3,7 @@ set(here ${CMAKE_CURRENT_LIST_DIR}/monitoring)
 seqsync_test(test_metrics_port LABEL unit TIMEOUT 60
     SOURCES ${here}/test_metrics_port.c ${here}/loopback.c
     LINK seqsync_net)
-seqsync_test(test_metrics LABEL integration no-asan TIMEOUT 120
+seqsync_test(test_metrics LABEL integration no-asan thorough TIMEOUT 120
     SOURCES ${here}/test_metrics.c ${here}/loopback.c
     LINK seqsync_test_support seqsync_proto m)
 target_compile_definitions(test_metrics PRIVATE SOURCE_FOLDER="${CMAKE_SOURCE_DIR}")

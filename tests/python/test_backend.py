@@ -340,11 +340,13 @@ def test_results(server, case, nodes):
     assert codes == [0] * len(nodes), output
 
 
+@pytest.mark.thorough
 def test_every_dtype_moves_as_bytes_and_is_summed_or_refused(server):
     codes, output = server.run("join", TWO_DAEMONS, "every_dtype")
     assert codes == [0] * 3, output
 
 
+@pytest.mark.thorough
 def test_fsdp_on_a_two_dimensional_mesh(server):
     codes, output = server.run("join", [0, 0, 1, 1], "fsdp")
     assert codes == [0] * 4, output
@@ -410,6 +412,7 @@ def exception_before_destroy(rank, size):
             dist.group.WORLD.shutdown()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "case",
     [
@@ -438,6 +441,7 @@ def leave(rank, size, directory):
     sys.exit(0)
 
 
+@pytest.mark.thorough
 def test_exit_with_and_without_destroy(server):
     assert server.run("leave", [0, 1]) == [[0, 0], ""]
 
@@ -455,6 +459,7 @@ def kill_daemon(rank, size, directory):
         work.wait()
 
 
+@pytest.mark.thorough
 def test_killed_daemon(server):
     with backend_ranks.daemons() as sockets:
         codes, output = backend_ranks.Ranks(server.process, sockets).run("kill_daemon", [0, 0])

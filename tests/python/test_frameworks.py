@@ -196,6 +196,7 @@ def with_trl(folder):
     assert_same_training(sft)
 
 
+@pytest.mark.thorough
 def test_trl(launched):
     launched(with_trl, *(f"trl.trainer.{kind}_trainer" for kind in ("dpo", "grpo", "sft")))
 
@@ -218,6 +219,7 @@ def with_peft(folder):
             assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 def test_prompt_and_prefix_tuning_with_a_batch_for_each_rank(launched):
     launched(with_peft, "peft")
 

@@ -405,6 +405,7 @@ def streamed(_, added):
     return samples, scheduler.get_last_lr()
 
 
+@pytest.mark.thorough
 def test_groups_get_each_sample_of_a_shuffled_stream_once(launch):
     actual = launch(streamed, 4, 2)
     assert sorted(x for batch in actual[0][0] for x in batch) == [*range(13)]
@@ -523,9 +524,10 @@ def forked(script, *arguments, result="result.json"):
 TWO = *TORCHRUN, "--standalone", "--nproc-per-node", 2
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "groups, launcher",
-    [pytest.param(1, TWO, marks=pytest.mark.thorough), (2, [sys.executable])],
+    [(1, TWO), (2, [sys.executable])],
     ids=["torchrun", "own"],
 )
 def test_lightning(launch, groups, launcher):
@@ -704,5 +706,6 @@ def collectives_of_processes(folder, added):
         assert accelerator.gather(torch.tensor(rank // 2)).tolist() == [0, 1]
 
 
+@pytest.mark.thorough
 def test_buffers_triggers_and_raw_collectives_with_groups(launch):
     launch(collectives_of_processes, 4, 2)

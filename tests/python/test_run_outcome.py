@@ -121,6 +121,7 @@ def test_a_run_fails_if_rank_0_dies_while_it_saves(place, launcher, where):
     assert "by signal 9" in failure(train(place, launcher, functions))
 
 
+@pytest.mark.thorough
 @both_launchers
 @pytest.mark.parametrize("restarts", [0, 2])
 def test_a_killed_worker_fails_a_run_without_a_job(place, launcher, restarts):
@@ -317,6 +318,7 @@ def test_a_node_that_returns_does_not_hide_its_lost_steps(place):
         assert "the job has not finished" in failure(first)
 
 
+@pytest.mark.thorough
 @both_launchers
 def test_a_full_disk_does_not_end_the_training(place, launcher):
     script = """

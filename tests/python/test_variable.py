@@ -238,6 +238,7 @@ def installed(command):
     return f"python {sysconfig.get_path('scripts')}/{command}"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "command, status, warnings",
     [

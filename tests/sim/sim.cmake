@@ -12,4 +12,4 @@ target_link_options(test_sim_groups PRIVATE -Wl,--wrap=lanes_run_sum,--wrap=lane
 set_tests_properties(test_sim_groups test_sim_swarm test_sim_teams PROPERTIES LABELS "sim;slow;thorough" TIMEOUT 600 COST 600)
 # They create thousands of engines, whose large allocations AddressSanitizer makes slow.
 set_property(TEST test_sim_processors test_sim_speeds test_sim_teams test_sim_uses APPEND PROPERTY LABELS no-asan)
-set_property(TEST test_sim_processors test_sim_speeds APPEND PROPERTY LABELS thorough)
+set_property(TEST test_sim_processors test_sim_speeds test_sim_uses APPEND PROPERTY LABELS thorough)

@@ -56,6 +56,7 @@ def out_of_memory():
     return str(raised.value), [name for name in os.environ if name.endswith("ALLOC_CONF")]
 
 
+@pytest.mark.thorough
 def test_the_error_for_memory_names_the_setting_on_all_ranks(gpus):
     for message, variables in gpus(out_of_memory, env=WITHOUT_VALUES):
         assert message.startswith("CUDA out of memory.")

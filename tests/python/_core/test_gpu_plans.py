@@ -128,6 +128,7 @@ def long_sequences():
     assert [run(600_001), run(600_777)] == [(2, {"cudnn"})] * 2
 
 
+@pytest.mark.thorough
 def test_cudnn_runs_where_its_speed_pays_for_its_plans(gpus):
     gpus(long_sequences, env=mock_gpu.settings(without_values=1))
 
@@ -290,5 +291,6 @@ def with_dropout():
         assert [*kernels_of_steps([64, 200])] == [{"cudnn"}] * 2
 
 
+@pytest.mark.thorough
 def test_with_dropout_the_kernel_does_not_depend_on_earlier_steps(gpus):
     gpus(with_dropout)

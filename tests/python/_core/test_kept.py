@@ -314,6 +314,7 @@ def what_cannot_be_kept():
         model(x, run=other_calls).backward()
 
 
+@pytest.mark.thorough
 def test_what_cannot_be_kept_warns_or_raises(ranks):
     ranks(what_cannot_be_kept)
 

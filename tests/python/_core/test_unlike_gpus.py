@@ -101,6 +101,7 @@ def every_operator():
     noise(LARGE)
 
 
+@pytest.mark.thorough
 def test_every_random_operator_is_refused(gpus):
     gpus(every_operator, env=UNLIKE)
 
@@ -152,11 +153,13 @@ def large_dropout():
     return noise(ALIKE).sum().item()
 
 
+@pytest.mark.thorough
 def test_each_rank_draws_its_part_of_a_large_dropout_mask(gpus):
     first, second = gpus(large_dropout, env=UNLIKE)
     assert first == second, "the ranks' generators are out of step"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("script", [one_batch, moved_later, copied, without_gradients])
 def test_a_script_with_one_batch_shares_all_its_draws(gpus, script):
     gpus(script, env=UNLIKE)
@@ -192,6 +195,7 @@ def own_batches(kind):
         model(x)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", [True, "separate"])
 def test_ranks_with_their_own_batches_share_only_the_draws_of_a_call(gpus, kind):
     gpus(own_batches, kind, env=UNLIKE)

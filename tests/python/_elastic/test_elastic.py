@@ -237,7 +237,8 @@ def train(pipe, kind, min_ranks, faults=None, fresh=False, checkpoint=None):
     return losses, sizes, digest.hexdigest()
 
 
-@pytest.mark.parametrize("kind", [pytest.param("gpt2", marks=pytest.mark.thorough), "bfloat16"])
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", ["gpt2", "bfloat16"])
 @pytest.mark.slow
 def test_a_fixed_layout_keeps_all_bits(workers, kind):
     (losses, _, digest), *_ = workers.run(train, kind, 3)
@@ -253,7 +254,8 @@ def test_a_fixed_layout_keeps_all_bits(workers, kind):
     assert min(results[0][0]) == 2
 
 
-@pytest.mark.parametrize("kind", [pytest.param("llama", marks=pytest.mark.thorough), "float32"])
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", ["llama", "float32"])
 @pytest.mark.slow
 def test_shrinking_and_growing_keeps_the_losses(workers, kind):
     (losses, _, _), *_ = workers.run(train, kind, 2)
@@ -394,6 +396,7 @@ def draw_batches(pipe, die_at):
     return loader.state["drawn"], int(loader.state["position"])
 
 
+@pytest.mark.thorough
 def test_a_loader_is_rewound_with_a_repeated_step(workers):
     for seat in range(3):
         workers.start(seat, draw_batches, 2 if seat == 1 else None)
@@ -416,6 +419,7 @@ def fail_after_each_commit(pipe):
         next(Elastic(context).steps(1, passes))
 
 
+@pytest.mark.thorough
 def test_a_step_that_always_fails_ends_the_job(workers):
     workers.size = 1
     workers.run(fail_after_each_commit)
@@ -430,6 +434,7 @@ def wait_alone(pipe):
         signal.setitimer(signal.ITIMER_REAL, 0.3)
 
 
+@pytest.mark.thorough
 def test_ctrl_c_interrupts_a_worker_below_the_minimum(workers):
     workers.size = 2
     for seat in 0, 1:
@@ -443,6 +448,7 @@ def raise_on_one_rank(pipe):
         pass
 
 
+@pytest.mark.thorough
 def test_an_exception_ends_the_job(workers):
     for seat in range(3):
         workers.start(seat, raise_on_one_rank)
@@ -508,6 +514,7 @@ def without_a_daemon(pipe):
         next(Elastic(Context(Model(), min_ranks=1)).steps(1, print))
 
 
+@pytest.mark.thorough
 def test_what_cannot_recover_is_refused(workers):
     workers.run(without_a_daemon)
     workers.size = 1

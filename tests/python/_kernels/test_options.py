@@ -187,5 +187,6 @@ def threads():
         context.close()
 
 
+@pytest.mark.thorough
 def test_two_threads_give_the_bits_of_one(ranks):
     ranks(threads, nodes=2, workers=2)

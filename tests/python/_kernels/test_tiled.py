@@ -57,6 +57,7 @@ def check_with_a_wrong_mask():
     return check.check(torch.device("cpu"))
 
 
+@pytest.mark.thorough
 def test_check_notices_a_wrong_kernel(ranks):
     assert not any(ranks(check_with_a_wrong_mask, env={"SEQSYNC_STAGING": "1"}))
 
@@ -111,6 +112,7 @@ def kernels(flags):
     return used
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "flags, takes_torch",
     [("amx_bf16", True), ("avx512_bf16", True), ("AuthenticAMD avx512_bf16", False), ("", False)],

@@ -39,11 +39,9 @@ def check(ranks, names, nodes, workers, padded=False):
     assert not problems, "\n".join(problems)
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "nodes, workers",
-    [pytest.param(*case, marks=() if case == (1, 3) else pytest.mark.thorough) for case in CASES],
-)
+@pytest.mark.parametrize("nodes, workers", CASES)
 def test_models_are_right_and_split(ranks, nodes, workers):
     check(ranks, CASES[nodes, workers].split(), nodes, workers)
 

@@ -166,6 +166,7 @@ def key_padding_and_control_net():
         assert [x.operator for x in seqsync.torch.explain(model).gathers] == ["the output sample"]
 
 
+@pytest.mark.thorough
 def test_a_key_padding_mask_and_residuals_are_planned(ranks):
     ranks(key_padding_and_control_net)
 
@@ -184,6 +185,7 @@ def first_block_cache():
     assert_close(*torch.stack(results).chunk(2))
 
 
+@pytest.mark.thorough
 @needs("diffusers", "0.36", "the first-block cache of Flux")
 def test_a_cache_across_calls(ranks):
     ranks(first_block_cache)
@@ -197,6 +199,7 @@ def image_to_video():
         compare(model, reference, inputs(1, 4, 5) | {"timestep": timestep})
 
 
+@pytest.mark.thorough
 def test_a_timestep_for_each_token(ranks):
     ranks(image_to_video)
 
@@ -245,6 +248,7 @@ def masked_and_checkpointed():
     assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 def test_recomputation_is_split_where_all_attention_has_a_mask(ranks):
     ranks(masked_and_checkpointed)
 
@@ -291,6 +295,7 @@ def per_rank_batches():
         model(**inputs(1, 3 + rank, 5))
 
 
+@pytest.mark.thorough
 def test_per_rank_batches(ranks):
     ranks(per_rank_batches)
 
@@ -307,5 +312,6 @@ def mixing():
     compare(*pair(model), inputs(1, 4, 7))
 
 
+@pytest.mark.thorough
 def test_a_layer_that_mixes_tokens_outside_attention(ranks):
     ranks(mixing)

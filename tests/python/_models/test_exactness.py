@@ -211,6 +211,7 @@ def flash_attention():
     compare(model, reference, batch | {"cu_seq_lens_q": bounds, "cu_seq_lens_k": bounds})
 
 
+@pytest.mark.thorough
 def test_the_arguments_of_flash_attention_are_planned(ranks):
     ranks(flash_attention)
 
@@ -272,6 +273,7 @@ def hooks():
             assert_close(outputs[0].hidden_states[i].sin(), outputs[1].hidden_states[i].sin())
 
 
+@pytest.mark.thorough
 @needs("transformers", "5.0", "a layer that returns a tensor")
 def test_hooks_and_hidden_states_have_the_values_and_gradients_of_one_process(ranks):
     ranks(hooks, workers=3)
@@ -342,6 +344,7 @@ def wrappers():
             assert_close(model(**batch, use_cache=True), reference(**batch))
 
 
+@pytest.mark.thorough
 def test_a_wrapper_gets_the_logits_of_a_causal_model_without_padding(ranks):
     ranks(wrappers)
 
@@ -371,6 +374,7 @@ def hooks_read_padding():
     both(model, reference, kept_by_a_hook)
 
 
+@pytest.mark.thorough
 def test_a_hook_that_reads_padding_gets_it(ranks):
     ranks(hooks_read_padding)
 
@@ -393,6 +397,7 @@ def large_buffers():
         both(*pair(Queue(in_place)), lambda m: m(**batch))
 
 
+@pytest.mark.thorough
 def test_a_wrapper_that_reads_padding_changes_its_buffer_once(ranks):
     ranks(large_buffers)
 
@@ -415,6 +420,7 @@ def streams_that_differ():
     assert [a == b for a, b in zip(*after, strict=True)] == [rank() == 0] * 3
 
 
+@pytest.mark.thorough
 def test_ranks_with_their_own_streams_draw_the_numbers_of_rank_0(ranks):
     ranks(streams_that_differ)
 
@@ -427,6 +433,7 @@ def activation_over_tokens():
     compare(model, reference, text(1, 100))
 
 
+@pytest.mark.thorough
 def test_an_activation_function_may_mix_tokens(ranks):
     ranks(activation_over_tokens)
 
@@ -459,6 +466,7 @@ def direct_calls():
         assert_close(alone(batch["input_ids"])[0], reference.model(batch["input_ids"])[0])
 
 
+@pytest.mark.thorough
 def test_submodules_and_a_replaced_forward_are_split(ranks):
     ranks(direct_calls)
 

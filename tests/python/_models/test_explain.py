@@ -104,6 +104,7 @@ def masks_and_dropout():
         check_estimate(Attention(16, 48), lambda model, options=options: model(x, *options).sum())
 
 
+@pytest.mark.thorough
 @counts_activations
 @pytest.mark.parametrize("workers", [2, 4])
 def test_the_share_is_close_with_masks_and_attention_dropout(ranks, workers):
@@ -178,6 +179,7 @@ def undisturbed():
         loss.backward()
 
 
+@pytest.mark.thorough
 def test_counting_leaves_offloading_and_version_checks_alone(ranks):
     ranks(undisturbed)
 
@@ -210,6 +212,7 @@ def kept_attention():
         assert shares[1] / shares[0] == pytest.approx(1 + (x.nbytes / 2 + 128 * 4 * 4) / kept)
 
 
+@pytest.mark.thorough
 @counts_activations
 def test_the_share_includes_kept_attention(ranks):
     ranks(kept_attention)
@@ -273,6 +276,7 @@ def kernels():
         assert "of the FLOPs were split" not in str(report)
 
 
+@pytest.mark.thorough
 def test_kernels_on_gathered_operands_are_listed(ranks):
     ranks(kernels)
 
@@ -311,6 +315,7 @@ def repeated_calls():
     assert counted == [True, True, False, True, False, True]
 
 
+@pytest.mark.thorough
 def test_unsplit_calls_are_counted_only_in_measured_steps_and_at_new_sizes(ranks):
     ranks(repeated_calls, workers=1)
 
@@ -324,10 +329,12 @@ def exported():
         assert torch.equal(program.module()(x), model(x))
 
 
+@pytest.mark.thorough
 @needs("torch", "2.12", "this export")
 def test_a_call_with_symbolic_sizes_is_not_counted(ranks):
     ranks(exported, workers=1)
 
 
+@pytest.mark.thorough
 def test_unsplit_calls_and_single_layers_are_in_the_report(ranks):
     ranks(direct_calls)

@@ -78,6 +78,7 @@ def on_modules():
         assert actual.sums == pytest.approx(expected.sums, rel=1e-4)
 
 
+@pytest.mark.thorough
 def test_a_module_as_a_hook_runs_once_and_sees_the_padding(ranks):
     ranks(on_modules)
 

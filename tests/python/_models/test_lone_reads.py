@@ -219,6 +219,7 @@ def common_uses():
     assert type(model(ids).logits.detach().cpu()) is torch.Tensor
 
 
+@pytest.mark.thorough
 def test_common_uses_gather_and_keep_nothing_but_for_cpu(ranks):
     ranks(common_uses)
 
@@ -252,6 +253,7 @@ def others_elsewhere(backend, folder):
     assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("backend", ["gloo", "seqsync"])
 def test_the_others_may_wait_in_ddp_another_model_or_a_barrier(ranks, backend, tmp_path):
     ranks(others_elsewhere, backend, tmp_path)
@@ -272,6 +274,7 @@ def others_unseen(has_store, barrier):
         barrier.wait(120)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("has_store", [True, False])
 def test_ranks_that_wait_outside_pytorch_answer_through_the_store(ranks, has_store, tmp_path):
     barrier = multiprocessing.get_context("fork").Barrier(2)
@@ -305,6 +308,7 @@ def lone_read_in_forward():
     return str(raised.value)
 
 
+@pytest.mark.thorough
 def test_a_lone_read_inside_forward_raises_with_the_remedy(ranks):
     assert "seqsync.torch.whole(x)" in ranks(lone_read_in_forward)[0]
 
@@ -412,6 +416,7 @@ def derived_weights():
     assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 def test_a_hook_on_a_tensor_that_comes_from_parameters_gets_the_whole_gradient(ranks):
     ranks(derived_weights)
 
@@ -424,5 +429,6 @@ def own_collective(folder):
         model(**text(1, 100))
 
 
+@pytest.mark.thorough
 def test_a_hook_that_adds_up_shards_by_itself_draws_a_warning(ranks, tmp_path):
     ranks(own_collective, tmp_path)

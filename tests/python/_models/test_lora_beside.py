@@ -188,6 +188,7 @@ def quantized():
     assert torch.equal(layer.packed.integers, before)
 
 
+@pytest.mark.thorough
 def test_verify_takes_float8_and_quantized_weights(ranks):
     ranks(quantized)
 
@@ -206,6 +207,7 @@ def tf32(is_newer_setting):
     assert "and 2 gradients" in verify(parallelize(model), step)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_newer_setting", [False, True])
 def test_verify_reads_both_settings_of_tf32(ranks, is_newer_setting):
     ranks(tf32, is_newer_setting)

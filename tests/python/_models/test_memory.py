@@ -248,6 +248,7 @@ def later_logits(shards):
         assert_close(p.full_tensor() if shards else p, q)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "shards",
     [
@@ -316,6 +317,7 @@ def mixed_precision(per_rank):
     assert_close(logits, whole.chunk(2)[rank()] if per_rank else whole, 2e-2)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("per_rank", [False, True])
 def test_mixed_precision_leaves_the_logits_uncomputed(ranks, per_rank):
     ranks(mixed_precision, per_rank)
@@ -338,6 +340,7 @@ def unequal_batches():
     assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_per_rank_batches_embed_no_padding(ranks):
     ranks(unequal_batches, workers=3)
@@ -364,6 +367,7 @@ def nothing_moves():
         assert local_part(rotary[-1])[..., 0].numel() < 0.7 * 720
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_embeddings_are_computed_where_the_layers_need_them(ranks):
     ranks(nothing_moves)
@@ -379,6 +383,7 @@ def read_alone():
     assert local_part(model(large).last_hidden_state).nbytes < 0.6 * (1 << 20)
 
 
+@pytest.mark.thorough
 def test_one_rank_can_read_a_hidden_state_of_1_mib_alone(ranks):
     ranks(read_alone)
 
@@ -434,6 +439,7 @@ def placeholders():
         assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 def test_image_features_replace_their_placeholders_on_parts(ranks):
     ranks(placeholders, workers=3)
 
@@ -449,6 +455,7 @@ def in_ddp(folder):
     assert ddp(**batch).logits.head
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_ddp_that_looks_for_unused_parameters_leaves_the_logits_uncomputed(ranks, tmp_path):
     ranks(in_ddp, tmp_path)
@@ -490,5 +497,6 @@ def wide_layers():
         assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 def test_a_wide_layer_that_is_no_head(ranks):
     ranks(wide_layers)

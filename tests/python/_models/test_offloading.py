@@ -249,6 +249,7 @@ def hidden_in_a_method(store, message):
         step(*with_checkpoint(function))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "store, message",
     [

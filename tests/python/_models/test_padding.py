@@ -79,6 +79,7 @@ def long_window():
     both(model, reference, lambda m: m(**batch)[0].exp().mean())
 
 
+@pytest.mark.thorough
 @needs("torch", "2.5", "zeros for a query without keys")
 def test_a_long_window_with_computed_padding_needs_no_mask(ranks):
     ranks(long_window)
@@ -100,6 +101,7 @@ def finite_masks():
     assert_close(actual, attention(q, k, v, mask))
 
 
+@pytest.mark.thorough
 def test_a_finite_mask_is_planned_unless_a_score_can_outweigh_it(ranks):
     ranks(finite_masks)
 
@@ -131,6 +133,7 @@ def state():
     both(*pair(model), seeded)
 
 
+@pytest.mark.thorough
 def test_the_batch_buffers_and_random_streams_change_once(ranks):
     ranks(state)
 
@@ -161,6 +164,7 @@ def thin_wrapper():
         assert_close(*grads)
 
 
+@pytest.mark.thorough
 def test_a_wrapper_may_change_logits_whose_padding_is_skipped(ranks):
     ranks(thin_wrapper)
 
@@ -183,6 +187,7 @@ def daily_paths():
     return rows[0]
 
 
+@pytest.mark.thorough
 def test_library_code_around_a_model_keeps_its_padding_skipped(ranks):
     assert sum(ranks(daily_paths)) == 95
 
@@ -200,6 +205,7 @@ def hook_on_one_rank():
     return len(calls), sum("computes its padding, 42%" in str(x.message) for x in caught)
 
 
+@pytest.mark.thorough
 def test_a_hook_that_costs_much_padding_warns_once(ranks):
     assert ranks(hook_on_one_rank) == [(2, 1), (0, 0)]
 
@@ -224,6 +230,7 @@ def per_rank_batches_with_hooks():
         assert_close(joined, sum(separate))
 
 
+@pytest.mark.thorough
 def test_hooks_see_each_ranks_own_padding_and_zeros_for_the_added(ranks):
     ranks(per_rank_batches_with_hooks)
 

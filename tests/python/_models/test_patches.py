@@ -129,5 +129,6 @@ def patched_later():
     assert_close(model(x), reference(x))
 
 
+@pytest.mark.thorough
 def test_the_class_of_any_module_may_be_patched_after_parallelize(ranks):
     ranks(patched_later)

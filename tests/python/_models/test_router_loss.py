@@ -1,5 +1,6 @@
 """With `per_rank_batches`, the router of a mixture of experts does not count added padding."""
 
+import pytest
 import torch
 from parity import assert_close, gradient, pair
 from tiny_models import LARGE, PACKS, packed, text, tiny
@@ -83,5 +84,6 @@ def under_a_trainer(folder):
         assert_same_routers(model, reference)
 
 
+@pytest.mark.thorough
 def test_a_trainer_gets_the_router_loss_of_its_own_samples(ranks, tmp_path):
     ranks(under_a_trainer, tmp_path)

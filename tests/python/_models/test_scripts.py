@@ -97,6 +97,7 @@ def unsplit_calls():
         predict(seqsync.torch.parallelize(model), inputs(1, 1, 1))
 
 
+@pytest.mark.thorough
 def test_unsplit_calls_say_so_and_average_their_gradients(ranks):
     ranks(unsplit_calls)
 
@@ -222,6 +223,7 @@ def without_averaging():
     return model.lm_head.weight.grad.tolist(), reference.lm_head.weight.grad.tolist()
 
 
+@pytest.mark.thorough
 def test_gradients_can_be_left_to_the_optimizer(ranks):
     (first, expected), (second, _) = ranks(without_averaging)
     assert first != second
@@ -245,6 +247,7 @@ def fsdp1(folder):
         seqsync.torch.parallelize(sharded)
 
 
+@pytest.mark.thorough
 def test_fsdp1_is_refused_before_a_weight_is_written(ranks, tmp_path):
     ranks(fsdp1, tmp_path)
 
@@ -258,6 +261,7 @@ def launched_later():
     assert caught.type is seqsync.Error
 
 
+@pytest.mark.thorough
 def test_a_world_size_that_changes_is_an_error_of_the_launch(ranks):
     ranks(launched_later, workers=1)
 
@@ -323,6 +327,7 @@ def unseeded_head():
             backward(head)
 
 
+@pytest.mark.thorough
 def test_ranks_with_different_losses_get_a_warning(ranks):
     ranks(unseeded_head)
 

@@ -163,6 +163,7 @@ def training_method():
             compare_lone_reads(model, reference, no_block, (directly, run))
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_large_activations_stay_sharded_through_a_training_method(ranks):
     ranks(training_method)
@@ -253,6 +254,7 @@ def around_the_block():
             model.time(torch.ones(1 << 17, 1))  # it warns once
 
 
+@pytest.mark.thorough
 def test_one_rank_reads_results_and_calls_submodules_after_a_block(ranks):
     ranks(around_the_block)
 
@@ -276,6 +278,7 @@ def refusals():
             embed(own)
 
 
+@pytest.mark.thorough
 def test_a_block_refuses_with_a_remedy(ranks):
     ranks(refusals)
 
@@ -297,6 +300,7 @@ def checkpointed_library_model():
     assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 def test_a_checkpoint_around_a_library_model_repeats_the_layout_of_its_embedding(ranks):
     ranks(checkpointed_library_model)
 

@@ -156,6 +156,7 @@ def encoders():
         assert_same_gradients(model, reference)
 
 
+@pytest.mark.thorough
 @needs("transformers", "5.1", "ModernBERT")
 def test_encoders(ranks):
     ranks(encoders, nodes=2, workers=3)
@@ -404,6 +405,7 @@ def per_rank_wrapper_and_layer_drop():
     return ran
 
 
+@pytest.mark.thorough
 @needs("transformers", "5.2", "OPT")
 def test_per_rank_batches_with_a_wrapper_and_layer_drop(ranks):
     first, second = ranks(per_rank_wrapper_and_layer_drop)
@@ -438,6 +440,7 @@ def dropout():
     return masks[0].tolist(), torch.rand(()).item()
 
 
+@pytest.mark.thorough
 def test_dropout_has_the_masks_of_one_process_unless_they_are_large(ranks):
     (mask, noise), (other_mask, other_noise) = ranks(dropout)
     assert torch.tensor(mask).shape == torch.tensor(other_mask).shape
@@ -453,6 +456,7 @@ def data_loader():
             compare(model, reference, batch)
 
 
+@pytest.mark.thorough
 def test_forking_data_loader(ranks):
     ranks(data_loader)
 
@@ -558,6 +562,7 @@ def early_fsdp(store):
         assert_close(whole, gradient(reference))
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 @pytest.mark.skipif(has("torch", "2.6"), reason="FSDP2 has its final module since torch 2.6")
 def test_fsdp2_in_its_early_module(ranks, tmp_path):
@@ -575,6 +580,7 @@ def bad_calls():
     compare(model, reference, batch)
 
 
+@pytest.mark.thorough
 def test_bad_calls_raise_on_every_rank(ranks):
     ranks(bad_calls, nodes=2, workers=3)
 

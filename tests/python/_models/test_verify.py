@@ -50,6 +50,7 @@ def right_models(kinds):
             assert "gradients" in verify(model, lambda model, batch=batch: model(**batch).loss)
 
 
+@pytest.mark.thorough
 def test_right_models_pass(ranks):
     ranks(right_models, ["llama", "gpt2"])
 
@@ -137,6 +138,7 @@ def keeps_state():
     assert model.training
 
 
+@pytest.mark.thorough
 def test_state_is_kept_and_dropout_is_reported(ranks):
     ranks(keeps_state)
 
@@ -178,6 +180,7 @@ def first_calls(folder):
         step(around(Applies(lambda x: x * (1 + rank()))))
 
 
+@pytest.mark.thorough
 def test_the_variable_checks_the_first_training_call(ranks, tmp_path):
     ranks(first_calls, tmp_path, env={"SEQSYNC_VERIFY": "1"})
 
@@ -202,6 +205,7 @@ def sharded(folder):
         assert_close(torch.cat(whole), gradient(reference))
 
 
+@pytest.mark.thorough
 @needs("torch", "2.6", "fully_shard")
 def test_fsdp2_trains_as_before_after_its_loss_is_compared(ranks, tmp_path):
     ranks(sharded, tmp_path, env={"SEQSYNC_VERIFY": "1"})
@@ -218,6 +222,7 @@ def lazy_layers():
     assert "8 gradients" in verify(model, step)
 
 
+@pytest.mark.thorough
 def test_lazy_layers_are_split_after_their_first_call(ranks):
     ranks(lazy_layers)
 
@@ -239,6 +244,7 @@ def one_wrong_element():
             verify(model, step)
 
 
+@pytest.mark.thorough
 def test_a_fault_in_any_slice_of_a_gradient_is_found(ranks):
     ranks(one_wrong_element)
 
@@ -296,6 +302,7 @@ def changed_weights(can_share):
     assert model[0].weight.equal(before)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("can_share", [True, False])
 def test_each_rank_gets_its_own_weights_back_even_if_it_fails_alone(ranks, can_share):
     ranks(changed_weights, can_share)

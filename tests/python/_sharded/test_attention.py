@@ -108,6 +108,7 @@ def short_context():
         assert_close(actual, expected)
 
 
+@pytest.mark.thorough
 def test_cross_attention_gathers_keys_and_values_together(ranks):
     ranks(short_context, workers=2)
 
@@ -133,5 +134,6 @@ def layers_that_differ():
         assert_close(found, expected, 1e-5 if expected.dtype == torch.float32 else 2e-2)
 
 
+@pytest.mark.thorough
 def test_attention_is_prepared_once_for_each_kind_of_layer(ranks):
     ranks(layers_that_differ)

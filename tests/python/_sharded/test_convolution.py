@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 import torch
 from parity import assert_close
 from torch.nn import functional as F
@@ -70,5 +71,6 @@ def saved_inputs():
         assert_close(actual, expected, 2e-2)
 
 
+@pytest.mark.thorough
 def test_backward_needs_no_second_copy_of_the_input(ranks):
     ranks(saved_inputs, workers=2)

@@ -96,6 +96,7 @@ def misfits():
         gathers(Layer(register_rule(attention, ATTENTION.replace(" bh |", " |")), 4, 2))
 
 
+@pytest.mark.thorough
 def test_a_call_outside_its_pattern_gathers_and_says_why(ranks):
     ranks(misfits)
 
@@ -116,6 +117,7 @@ def dropout_and_memory_order():
     assert not torch.equal(*mask.chunk(2, 1))
 
 
+@pytest.mark.thorough
 def test_parts_keep_their_memory_order_and_draw_their_own_masks(ranks):
     ranks(dropout_and_memory_order)
 
@@ -153,6 +155,7 @@ def namesakes():
         assert gathers(l2_norm_in(f"{package}.modules.l2norm", axis=2)) == []
 
 
+@pytest.mark.thorough
 def test_a_function_that_only_has_the_name_of_a_kernel_does_not_get_its_rule(ranks):
     ranks(namesakes)
 
@@ -185,5 +188,6 @@ def only_keywords():
         assert rank() or any("on the whole sequence" in str(x.message) for x in caught)
 
 
+@pytest.mark.thorough
 def test_a_call_with_only_keywords_gets_its_rule_or_warns(ranks):
     ranks(only_keywords)

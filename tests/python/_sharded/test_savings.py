@@ -203,6 +203,7 @@ def merged_masks():
         assert elements <= 2 * 4 * n * n / 2
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_no_rank_builds_the_merged_mask_of_all_heads(ranks):
     ranks(merged_masks, workers=2)
@@ -243,6 +244,7 @@ def frame_cache():
     assert host()(rows_after_upsampling) == 12
 
 
+@pytest.mark.thorough
 def test_each_rank_keeps_its_share_of_a_frame_cache(ranks):
     ranks(frame_cache, workers=4)
 
@@ -286,6 +288,7 @@ def kv_cache():
         shard(model, model.weight, 0)
 
 
+@pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore:the ranks make different uses")
 def test_a_kv_cache_stays_sharded_between_calls(ranks):
     ranks(kv_cache, workers=2)
@@ -299,5 +302,6 @@ def padded_edges():
         check(model, functools.partial(F.pad, pad=widths, mode=mode), draw(2, 3, 30), (2,))
 
 
+@pytest.mark.thorough
 def test_padding_that_repeats_rows(ranks):
     ranks(padded_edges)

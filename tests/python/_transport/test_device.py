@@ -186,6 +186,7 @@ def rank_without_tokens():
         assert_close(model(*inputs), reference(*inputs), 2e-2)
 
 
+@pytest.mark.thorough
 def test_a_rank_without_tokens_has_the_dtype_of_autocast(ranks):
     ranks(rank_without_tokens, workers=3)
 
@@ -233,6 +234,7 @@ def buckets_in_one_order(device="cpu"):
     assert "alltoall_base" in order[order.index("allreduce", 1) :], "no bucket overlaps"
 
 
+@pytest.mark.thorough
 def test_buckets_leave_in_one_order_and_overlap(ranks):
     ranks(buckets_in_one_order, workers=3)
 
@@ -311,6 +313,7 @@ def shares(frozen):
     return len(step.indices)
 
 
+@pytest.mark.thorough
 def test_parameters_without_buckets_count_as_work(ranks):
     """As those of FSDP do."""
     assert ranks(shares, True) == ranks(shares, False) == pytest.approx([300, 300], abs=3)
@@ -348,6 +351,7 @@ def options():
             step.gather(wrong)
 
 
+@pytest.mark.thorough
 def test_options_without_a_fused_kernel_are_staged_and_mistakes_are_errors(ranks):
     ranks(options)
 
@@ -367,6 +371,7 @@ def stopped(pids, failed):
     return str(caught.value)
 
 
+@pytest.mark.thorough
 def test_a_rank_that_stops_in_a_collective_is_named(ranks):
     processes = torch.multiprocessing.get_context("fork")
     shared = processes.Array("i", 3), processes.Barrier(2)

@@ -56,6 +56,7 @@ def without_uploads():
             random_layers(6, "cuda")
 
 
+@pytest.mark.thorough
 def test_the_mock_notices_planted_faults(gpus):
     with pytest.raises(pytest.fail.Exception, match=r"race: .* is not ordered after NCCL's"):
         gpus(without_waits)
@@ -90,6 +91,7 @@ def test_every_dtype(gpus):
     gpus(dtypes)
 
 
+@pytest.mark.thorough
 def test_block_swapping_reads_no_offloaded_weight_in_full(gpus):
     gpus(block_swapping)
 
@@ -535,6 +537,7 @@ def elastic():
     assert not mock_gpu.counters()["collectives"]
 
 
+@pytest.mark.thorough
 def test_an_elastic_job_is_staged(gpus):
     gpus(elastic)
 
@@ -577,6 +580,7 @@ def leaving():
     assert calls == [(links.whole.backend, True), (other.backend, True)], calls
 
 
+@pytest.mark.thorough
 def test_a_rank_exits_only_after_its_collectives(gpus):
     gpus(leaving)
 
@@ -633,6 +637,7 @@ def lone_reads():
     assert_close(on_host, reference(ids).logits.cpu())
 
 
+@pytest.mark.thorough
 def test_one_rank_reads_logits_alone(gpus):
     gpus(lone_reads)
 

@@ -121,6 +121,7 @@ def test_the_network_of_a_node_is_planned_for(gpus, workers, of_gpu, planned):
     assert [speeds[:2] for speeds in found] == [(planned, 2e11)] * workers
 
 
+@pytest.mark.thorough
 def test_given_speeds_are_not_measured(gpus):
     given = Speeds(local_bandwidth=1e11)
     assert gpus(planned_speeds, given, env=mock_gpu.settings(link=5e9)) == [(5e10, 1e11, 0)] * 2
@@ -132,6 +133,7 @@ def calls_between_groups():
     return {call.kind for launch in trace.launches for call in launch.calls}
 
 
+@pytest.mark.thorough
 def test_groups_do_not_connect_all_pairs_of_the_run(gpus):
     for kinds in gpus(calls_between_groups):
         assert "all-reduce" in kinds and not kinds & {"all-to-all", "send"}

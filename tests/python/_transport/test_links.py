@@ -114,6 +114,7 @@ def four_nodes():
     assert sorted(holders(context)) == [[0], [1], [2], [3]]
 
 
+@pytest.mark.thorough
 def test_whole_documents_are_also_weighed_against_ulysses(ranks):
     ranks(four_nodes, nodes=4, workers=4)
 
@@ -166,6 +167,7 @@ def regrouped():
     assert hardware.bandwidth(group, [0, 1]) == hardware._bandwidth == 125_000
 
 
+@pytest.mark.thorough
 def test_a_known_speed_is_not_measured_again(ranks):
     ranks(regrouped, nodes=2)
 
@@ -185,6 +187,7 @@ def kv_bytes():
     assert others / kept == pytest.approx(3 / 2, rel=0.02)
 
 
+@pytest.mark.thorough
 def test_the_last_two_layers_keep_their_keys_for_the_backward_pass(ranks):
     ranks(kv_bytes, nodes=2)
 
@@ -242,6 +245,7 @@ def refusals(folder):
             (wrap(model) if wrap else model)(**text(1, 40)).loss.backward()
 
 
+@pytest.mark.thorough
 def test_a_wire_format_that_would_have_no_effect_is_refused(ranks, tmp_path):
     ranks(refusals, tmp_path)
 
@@ -258,5 +262,6 @@ def buckets_in_flight():
     assert sent[0] >= 3
 
 
+@pytest.mark.thorough
 def test_a_small_model_sends_gradients_during_the_backward_pass(ranks):
     ranks(buckets_in_flight, nodes=2)

@@ -367,6 +367,7 @@ def dropout():
     assert_runs(names.EFFICIENT, False, model, documents, dtype=torch.float32, split="heads")
 
 
+@pytest.mark.thorough
 def test_dropout_stays_on_the_gpu_with_one_mask_in_both_passes(gpus):
     gpus(dropout)
 

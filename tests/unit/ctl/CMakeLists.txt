@@ -8,7 +8,7 @@ seqsync_test(test_ctl_show LABEL unit
 
 # seqctl run with a stand-in for the daemon, which does what a healthy daemon never does.
 seqsync_program(ctl_stand_in SOURCES ctl_stand_in.c)
-seqsync_test(test_ctl_run LABEL unit slow TIMEOUT 180
+seqsync_test(test_ctl_run LABEL unit slow thorough TIMEOUT 180
     SOURCES test_ctl_run.c
     LINK seqsync_test_support)
 target_compile_definitions(test_ctl_run PRIVATE

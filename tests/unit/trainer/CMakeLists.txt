@@ -10,6 +10,7 @@ endforeach()
 seqsync_test(test_trainer_blas LABEL unit
     SOURCES test_trainer_blas.c ${PROJECT_SOURCE_DIR}/client/trainer/kernels/blas.c
     LINK PkgConfig::OPENBLAS)
-set_property(TEST test_trainer_gradient test_trainer_input APPEND PROPERTY LABELS thorough)
+set_property(TEST test_trainer_flow test_trainer_gradient test_trainer_input test_trainer_ranks
+    APPEND PROPERTY LABELS thorough)
 # Under a sanitizer, test_training runs the forward and backward passes.
 set_property(TEST test_trainer_gradient APPEND PROPERTY LABELS no-asan)
