@@ -137,9 +137,9 @@ def test_a_killed_worker_fails_a_run_without_a_job(place, launcher, restarts):
 )
 def test_node_0_fails_if_work_is_lost_on_another_node(place, victim, steps):
     script = place.script(f"""
-        from seqsync._launching.progress import Phase, Reporter
+        from seqsync._launching.progress import WorkerPhase, Reporter
         if RANK == 0:
-            Reporter(RANK).report({steps}, Phase.IDLE)
+            Reporter(RANK).report({steps}, WorkerPhase.IDLE)
             say("done")
         else:
             sys.stdin.readline()
@@ -242,7 +242,7 @@ def test_a_worker_whose_handler_raises_during_a_wait_is_restarted(place):
                 signal.alarm(1)
                 total(session)
             (HERE / "go").read_text()
-            session.progress.report(8, seqsync._launching.progress.Phase.SAVING)
+            session.progress.report(8, seqsync._launching.progress.WorkerPhase.SAVING)
     """
     os.mkfifo(place.folder / "go")
     errors = finish(start(place, "seqsync-run", script, restarts=1))[1]
@@ -270,7 +270,7 @@ def test_a_preempted_worker_may_raise_and_may_be_the_last_to_exit(place, launche
                 total(session)
             except seqsync.Error:
                 assert session.lost
-                session.progress.report(8, seqsync._launching.progress.Phase.SAVING)
+                session.progress.report(8, seqsync._launching.progress.WorkerPhase.SAVING)
     """
     finish(start(place, launcher, script))
 
@@ -303,13 +303,13 @@ def test_a_short_training_may_follow_a_long_one(place):
 @pytest.mark.thorough
 def test_a_node_that_returns_does_not_hide_its_lost_steps(place):
     script = place.script("""
-        from seqsync._launching.progress import Phase, Reporter
+        from seqsync._launching.progress import WorkerPhase, Reporter
         if RANK == 0:
-            Reporter(RANK).report(2, Phase.SAVING)
+            Reporter(RANK).report(2, WorkerPhase.SAVING)
             sys.stdin.readline()
         elif not (HERE / "once").exists():
             (HERE / "once").touch()
-            Reporter(RANK).report(5, Phase.COMPUTING)
+            Reporter(RANK).report(5, WorkerPhase.COMPUTING)
             signal.raise_signal(signal.SIGKILL)
     """)
     with two_nodes(place, script) as (first, second):
@@ -323,10 +323,10 @@ def test_a_node_that_returns_does_not_hide_its_lost_steps(place):
 def test_a_full_disk_does_not_end_the_training(place, launcher):
     script = """
         import resource
-        from seqsync._launching.progress import Phase, Reporter
+        from seqsync._launching.progress import WorkerPhase, Reporter
         resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))
         reporter = Reporter(RANK)
         for step in range(3):
-            reporter.report(step, Phase.COMPUTING)
+            reporter.report(step, WorkerPhase.COMPUTING)
     """
     assert finish(start(place, launcher, script))[1].count("cannot report its steps") == 2

@@ -411,7 +411,7 @@ class Session:
         if self.lock.acquire(timeout=lock_timeout):
             try:
                 if was_open and self._is_own_fault(cause):
-                    self.progress.leave(progress.Phase.RAISED)
+                    self.progress.leave(progress.WorkerPhase.RAISED)
                     text = None  # so the job goes on
                 _c.function("session_leave")(self._handle, text and text.encode(errors="replace"))
             finally:

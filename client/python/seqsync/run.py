@@ -24,7 +24,7 @@ from seqsync._launching import launch
 from seqsync._launching import progress as _progress
 from seqsync._launching.identity import Identity
 from seqsync._launching.nodes import Nodes
-from seqsync._launching.progress import Phase, Progress
+from seqsync._launching.progress import Progress, WorkerPhase
 from seqsync._launching.run_options import parse
 from seqsync._library import NATIVE
 from seqsync.errors import Error
@@ -225,7 +225,7 @@ class _Launcher:
         begun = _furthest(reports, "begun") or Progress()
         if nodes.rank == 0 and begun.steps:
             # Some worker was rank 0, even if its node has died before it could say so.
-            begun = max(begun, Progress(begun.steps, Phase.SAVING))
+            begun = max(begun, Progress(begun.steps, WorkerPhase.SAVING))
         finished = _furthest(reports, "finished")
         self.is_complete = finished is not None and finished >= begun
 
@@ -297,7 +297,7 @@ class _Launcher:
                 continue
             del self.workers[rank]
             progress = self.files.read(rank)
-            if code == 0 and progress.phase != Phase.RAISED:
+            if code == 0 and progress.phase != WorkerPhase.RAISED:
                 self._on_exit(rank, progress)
                 continue
             self.begun = max(self.begun, progress)
@@ -308,7 +308,7 @@ class _Launcher:
     def _on_exit(self, rank: int, progress: Progress) -> None:
         """A worker has exited with status 0."""
         self.has_vacancy = True
-        if progress.phase != Phase.PREEMPTED:
+        if progress.phase != WorkerPhase.PREEMPTED:
             self.finished = max(self.finished or progress, progress)
             return
         self.begun = max(self.begun, progress)
@@ -324,7 +324,7 @@ class _Launcher:
             status = code or 1  # The script may have caught its exception.
             how = f"has exited with status {code}"
         is_lost = 128 < status < 128 + signal.NSIG and status != 128 + signal.SIGINT
-        if progress.phase == Phase.RAISED:
+        if progress.phase == WorkerPhase.RAISED:
             how = "has left the job after an exception"
             is_lost = True
         if not is_lost:

@@ -33,7 +33,7 @@ from _models.test_scripts import gloo
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import Speeds, explain, parallelize, rank, world_size
 from seqsync.torch._models.separate import plan, subgroups
-from seqsync.torch._models.separate.state import CallState
+from seqsync.torch._models.separate.state import LentState
 
 BOTH = [range(2), range(2)]
 FIRST = [range(2), range(1, 2)]
@@ -330,7 +330,7 @@ def state_in_objects(folder):
     for _ in range(3):
         compare(model, reference, step)
     gc.collect()
-    assert sum(type(x) is CallState for x in gc.get_objects()) <= 2  # those of the latest step
+    assert sum(type(x) is LentState for x in gc.get_objects()) <= 2  # those of the latest step
 
     model.writer = types.SimpleNamespace(lines=[]) if rank() == 0 else None
     with mock.patch("seqsync.torch._models.separate.state.warn") as warn:
@@ -355,7 +355,7 @@ def attributes_with_graphs(folder):
         compare(model, reference, train)
     gc.collect()
     # The weight comes from this rank's latest call, which follows those of lower ranks.
-    assert sum(type(x) is CallState for x in gc.get_objects()) == 1 + rank()
+    assert sum(type(x) is LentState for x in gc.get_objects()) == 1 + rank()
 
 
 @pytest.mark.thorough

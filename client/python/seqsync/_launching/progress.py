@@ -23,7 +23,7 @@ from seqsync import _patches, _waits
 VARIABLE = "SEQSYNC_LAUNCHER_DIR"
 
 
-class Phase(enum.IntEnum):
+class WorkerPhase(enum.IntEnum):
     """What a worker does after its last finished step. The last three need a further step."""
 
     IDLE = 0
@@ -37,7 +37,7 @@ class Progress(NamedTuple):
     """Compares as a tuple. A worker that reports nothing has the least value."""
 
     steps: int = 0
-    phase: int = Phase.IDLE
+    phase: int = WorkerPhase.IDLE
 
 
 class Files:
@@ -77,7 +77,7 @@ class Reporter:
         self._pid = os.getpid()
         self._steps = 0
         self._total = 0
-        self._leaving: Phase | None = None
+        self._leaving: WorkerPhase | None = None
 
     def loop(self, total: int) -> contextlib.AbstractContextManager[None]:
         """Surrounds a loop up to step `total`, in which SIGTERM counts as a preemption."""
@@ -86,7 +86,7 @@ class Reporter:
             return contextlib.nullcontext()
         return _patches.signal_handler(signal.SIGTERM, self._on_sigterm)
 
-    def report(self, steps: int, phase: Phase) -> None:
+    def report(self, steps: int, phase: WorkerPhase) -> None:
         self._steps = steps
         if self._leaving and steps < self._total:
             phase = self._leaving
@@ -104,7 +104,7 @@ class Reporter:
 
     @property
     def is_preempted(self) -> bool:
-        return self._leaving == Phase.PREEMPTED
+        return self._leaving == WorkerPhase.PREEMPTED
 
     def would_be_replaced(self) -> bool:
         """Whether steps are left, and the launcher would restart this worker."""
@@ -112,11 +112,11 @@ class Reporter:
             return False
         return self._files.may_restart.exists()
 
-    def leave(self, cause: Phase) -> None:
+    def leave(self, cause: WorkerPhase) -> None:
         """Reports `cause` from now on, unless the worker still finishes its loop."""
         if self._steps < self._total:
             self._leaving = cause
             self.report(self._steps, cause)
 
     def _on_sigterm(self) -> None:
-        self.leave(Phase.PREEMPTED)
+        self.leave(WorkerPhase.PREEMPTED)

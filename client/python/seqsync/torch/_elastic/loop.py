@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from torch import nn
 from torch.optim import Optimizer
 
-from seqsync._launching.progress import Phase
+from seqsync._launching.progress import WorkerPhase
 from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._core.context import Context, check_no_process_group
@@ -200,7 +200,7 @@ class Elastic:
         """Returns the next step's number and result, or None once all ranks have finished."""
         step = self.step
         if step < total:
-            session.progress.report(step, Phase.COMPUTING)
+            session.progress.report(step, WorkerPhase.COMPUTING)
             result = self._attempt(session, function)
             self._version = 2 * (step + 1)
             return step, result
@@ -212,7 +212,9 @@ class Elastic:
 
     def _report_pause(self, session: Session) -> None:
         """Scripts save on rank 0, so the run fails if that rank dies and no other goes on."""
-        session.progress.report(self.step, Phase.SAVING if session.rank == 0 else Phase.IDLE)
+        session.progress.report(
+            self.step, WorkerPhase.SAVING if session.rank == 0 else WorkerPhase.IDLE
+        )
 
     def _attempt(self, session: Session, function: Callable[[int], T]) -> T:
         """Runs `function` up to a commit, or leaves no trace of it."""

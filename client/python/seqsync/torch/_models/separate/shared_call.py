@@ -34,7 +34,7 @@ from seqsync.torch._models.sending import own_logits
 from seqsync.torch._models.sending.packing import Packed, ValueWatch, broadcast, pack
 from seqsync.torch._models.separate import graph, obstacles
 from seqsync.torch._models.separate.graph import Chain, Grads
-from seqsync.torch._models.separate.state import CallState
+from seqsync.torch._models.separate.state import LentState
 from seqsync.torch._models.separate.subgroups import Subgroup, Subgroups
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded.call import running
@@ -80,7 +80,7 @@ def run(
     adapter = model.adapter
     subgroup.context.runtime.prepare()
     members = _Members(subgroup, owner)
-    state = CallState(adapter.context.module, members.group, members.owner, members.device)
+    state = LentState(adapter.context.module, members.group, members.owner, members.device)
     received = members.broadcast(arguments)
     inputs = chain.link(
         arguments.tensors if members.is_owner else [],
@@ -159,7 +159,7 @@ class _WithWholeResults(Family):
 
     _results: Packed  # the model's result, and the changes of the state
 
-    def __init__(self, state: CallState) -> None:
+    def __init__(self, state: LentState) -> None:
         self._state = state
         # The steps and the number of operands of each head, by the position of its logits.
         self._heads: dict[int, tuple[Sequence[Transform], int]] = {}
@@ -206,7 +206,7 @@ class _OutputGradients:
         subgroups: Subgroups,
         members: _Members,
         module: nn.Module,
-        state: CallState,
+        state: LentState,
         first: int,
     ) -> None:
         self._subgroups = subgroups

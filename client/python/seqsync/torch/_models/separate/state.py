@@ -68,7 +68,7 @@ class _BufferTable(Names):
         return compat.buffers_of(self._module)
 
 
-class CallState:
+class LentState:
     """Holds the buffers and attributes with which one call runs.
 
     All ranks of the group must construct it together.

@@ -277,8 +277,9 @@ class SavedState:
 
 def _cannot_undo(path: str, is_weight: bool) -> UnsupportedError:
     if is_weight:
+        assert running.turn
         return UnsupportedError(
-            f"a pass of the call at {running.call_line} has changed the weight {_shown(path)}, and "
+            f"a pass of the call at {running.turn.line} has changed the weight {_shown(path)}, and "
             "would do so once for each batch of the group; change it before the call or after "
             "backward()"
         )
