@@ -34,7 +34,9 @@ COUNTERS = {
     "cudnn_plans": "execution plans that cuDNN has built",
     "findings": "faults that the mock has reported",
 }
-SETTINGS = "capability memory_mib multiprocessors without_values node link network lag".split()
+SETTINGS = (
+    "capability memory_mib multiprocessors without_values node link network lag noise".split()
+)
 
 attention_calls = None  # during `tracing`, attention.py appends the `Work` of each
 

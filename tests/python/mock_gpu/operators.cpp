@@ -9,7 +9,9 @@
 #include <ATen/ops/empty_strided.h>
 #include <c10/cuda/CUDAStream.h>
 
+#include <cmath>
 #include <cstring>
+#include <random>
 #include <regex>
 
 #include "libraries/mock.h"
@@ -37,6 +39,9 @@ const char IN_FLOAT32[] =
     ".*(norm|softmax|mm|convolution|nll_loss|sum|mean|addmv|dot|pool|upsample|"
     "var|std|index_add|embedding_dense_backward).*";
 const char PRODUCTS[] = "b?mm|addmm|baddbmm";
+// On a GPU, the order of their sums may differ between launches or between ranks.
+const char NOISY[] = "index_add_?|scatter_add_?|scatter_reduce_?|cumsum|embedding_dense_backward|"
+                     ".*convolution.*|.*attention.*";
 const char FACTORS[] = "mat[12]|batch[12]"; // and `self`, if the product adds nothing
 
 template <const char *pattern> bool matches(const std::string &name)
@@ -138,6 +143,33 @@ bool drops_values()
     return mock::setting("WITHOUT_VALUES", 0) != 0;
 }
 
+bool has_noise()
+{
+    return mock::setting("NOISE", 0) != 0;
+}
+
+// Each rank and thread has its own sequence, which is the same in every run.
+uint64_t draw_noise()
+{
+    thread_local std::mt19937_64 numbers(mock::current_device());
+    return numbers();
+}
+
+// Changes the last bit of a tenth of the elements. Sums that are exact in any order keep theirs, as
+// zeros and counts do.
+void flip_last_bits(const Tensor &x)
+{
+    if (!x.is_non_overlapping_and_dense())
+        return;
+    const Tensor values = host_view(x).as_strided({x.numel()}, {1}).to(at::kDouble);
+    const double *numbers = values.const_data_ptr<double>();
+    auto *bytes = (unsigned char *)mock::on_host(start_of(x));
+    for (int64_t i = 0; i < x.numel(); i++)
+        if (std::isfinite(numbers[i]) && numbers[i] != std::round(numbers[i]))
+            if (draw_noise() % 10 == 0)
+                bytes[i * x.itemsize()] ^= 1;
+}
+
 // Token IDs, masks and indices steer a step, so they keep their values for longer.
 bool is_large(const Tensor &x)
 {
@@ -158,6 +190,7 @@ struct Operator {
     bool reads_back;
     bool in_float32;
     bool is_product;
+    bool is_noisy = false;
     bool draws;
 };
 
@@ -280,8 +313,10 @@ class Launch
                                 std::none_of(operands.begin(), operands.end(), lacks_values);
         if (!has_values)
             clear_results();
-        if (op.in_python)
-            return call_python(has_values);
+        if (op.in_python) {
+            call_python(has_values);
+            return add_noise(has_values);
+        }
         if (!has_values)
             return;
 
@@ -295,11 +330,22 @@ class Launch
         if (op.reads_back)
             return allocate_results(on_host);
         fill_results(on_host);
+        add_noise(has_values);
 
         const bool is_async_copy = op.name == "copy_" && arguments[2].toBool();
         if (const Tensor *to = is_async_copy ? &operands[0].tensor : nullptr)
             if (to->is_cpu() && to->is_non_overlapping_and_dense())
                 mock::arrive_late(queue, start_of(*to), span_of(*to));
+    }
+
+    void add_noise(bool has_values)
+    {
+        if (!(has_values && op.is_noisy && has_noise()))
+            return;
+        // The further results of attention are its log-sum-exp or other gradients than dQ.
+        const std::vector<Tensor> all = tensors_in(results());
+        if (!all.empty() && all[0].is_cuda() && all[0].is_floating_point())
+            flip_last_bits(all[0]);
     }
 
     void clear_results()
@@ -452,15 +498,16 @@ class Launch
     }
 };
 
-// New memory is NaN, so that a read before the first write shows.
-void fill_with_nan(const Tensor &x)
+// New memory is NaN, so that a read before the first write shows. With noise, it has
+// leftovers that differ between ranks and allocations.
+void fill_new_memory(const Tensor &x)
 {
     if (drops_values() || !x.numel())
         return;
     mock::DeviceWork work;
     const c10::DeviceIndex device = x.device().index();
     mock::wait_for_collectives({device, c10::cuda::getCurrentCUDAStream(device).stream()});
-    memset(mock::on_host(start_of(x)), 0xff, span_of(x));
+    memset(mock::on_host(start_of(x)), has_noise() ? (int)(draw_noise() % 256) : 0xff, span_of(x));
 }
 
 struct Kernel final : c10::OperatorKernel {
@@ -476,6 +523,7 @@ struct Kernel final : c10::OperatorKernel {
         op.reads_back = matches<READS_BACK>(name);
         op.in_float32 = !op.in_python && matches<IN_FLOAT32>(name);
         op.is_product = matches<PRODUCTS>(name);
+        op.is_noisy = matches<NOISY>(name);
         op.draws = handle.hasTag(at::Tag::nondeterministic_seeded);
     }
 
@@ -487,7 +535,7 @@ struct Kernel final : c10::OperatorKernel {
             return Launch(op, handle, keys, *stack).run();
         op.real.callBoxed(handle, keys, stack);
         if (!is_nested)
-            fill_with_nan(stack->back().toTensor());
+            fill_new_memory(stack->back().toTensor());
     }
 };
 
