@@ -10,9 +10,9 @@ from collections.abc import Callable
 from typing import Any
 
 from seqsync.errors import Error
-from seqsync.integrations.versions import require
+from seqsync.integrations.versions import OLDEST, require
 
-__all__ = ["group_size", "require", "wrap_method"]
+__all__ = ["OLDEST", "group_size", "require", "wrap_method"]
 
 
 def group_size(variable: str, value: str, processes: int) -> int:

@@ -88,7 +88,7 @@ def calling_package() -> str:
 
 
 @functools.cache
-def _watch(check: Check) -> None:
+def watch(check: Check) -> None:
     """Calls `check` before each collective that the script itself calls."""
     wrappers = {}
     for module in (dist, utils):
@@ -99,7 +99,7 @@ def _watch(check: Check) -> None:
 
 
 @functools.cache
-def _watch_differentiable(check: Check) -> None:
+def watch_differentiable(check: Check) -> None:
     """Likewise for those of `torch.distributed.nn`, with which contrastive losses gather."""
     from torch.distributed import nn
 
@@ -113,8 +113,8 @@ def _watch_differentiable(check: Check) -> None:
 @functools.cache
 def watch_for_groups() -> None:
     """Watches the script from the moment at which its accelerator counts groups."""
-    _watch(_check_counts)
-    _watch_differentiable(_check_counts)
+    watch(_check_counts)
+    watch_differentiable(_check_counts)
     _replace_everywhere({id(torch.save): _saving_plain_ints(torch.save)})
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import importlib.metadata
 import re
 from typing import Any, NamedTuple
 
@@ -43,7 +44,8 @@ FRAMEWORKS = {
         "1.10",
         "1.16",
         {
-            "accelerate:Accelerator": "check_trigger gather gather_for_metrics num_processes "
+            "accelerate:Accelerator": "check_trigger free_memory gather gather_for_metrics "
+            "num_processes "
             "pad_across_processes prepare prepare_data_loader prepare_model prepare_scheduler "
             "process_index reduce skip_first_batches split_between_processes unwrap_model",
         },
@@ -106,15 +108,24 @@ def is_between(library: str, oldest: str) -> bool:
     return _numbers(oldest) <= _numbers(installed(library)) <= _numbers(FRAMEWORKS[library].newest)
 
 
-def require(library: str) -> None:
-    """Like `check`, but also refuses a version that is older than the oldest tested one."""
-    oldest = FRAMEWORKS[library].oldest
-    if _numbers(installed(library)) < _numbers(oldest):
+OLDEST = {name: FRAMEWORKS[name].oldest for name in ("accelerate", "lightning", "trl")}
+
+
+def require(library: str, oldest: str | None = None) -> None:
+    """Like `check`, but also refuses a version before `oldest`, by default the oldest tested one.
+
+    With `oldest`, `library` may be any installed distribution.
+    """
+    is_known = library in FRAMEWORKS
+    version = installed(library) if is_known else importlib.metadata.version(library)
+    oldest = oldest or OLDEST.get(library) or FRAMEWORKS[library].oldest
+    if _numbers(version) < _numbers(oldest):
         raise UnsupportedError(
-            f"seqsync needs {library} {oldest} or later, but {installed(library)} is installed; "
+            f"seqsync needs {library} {oldest} or later, but {version} is installed; "
             f"run pip install '{library}>={oldest}'"
         )
-    check(library)
+    if is_known:
+        check(library)
 
 
 @functools.cache
