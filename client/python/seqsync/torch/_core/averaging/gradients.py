@@ -14,6 +14,7 @@ The daemon's means are read at the end. NCCL's and Gloo's are written as they ar
 from __future__ import annotations
 
 import functools
+import weakref
 from collections.abc import Callable, Sequence
 
 import torch
@@ -54,6 +55,25 @@ def no_second_derivative() -> UnsupportedError:
     return UnsupportedError("attention has no second derivative; do not use create_graph=True")
 
 
+class _WeakHook:
+    """A hook on a parameter that runs only while this object lives.
+
+    Python's collector cannot see a cycle through such a hook, and would never free the model.
+    """
+
+    def __init__(
+        self, register: Callable[..., RemovableHandle], hook: Callable[..., object]
+    ) -> None:
+        self._hook = hook
+        reference = weakref.ref(hook)
+
+        def run(x: Tensor | None) -> object:
+            alive = reference()
+            return alive(x) if alive else None
+
+        self.remove = register(run).remove
+
+
 class Gradients:
     """Keeps `.grad` equal to the mean over the ranks.
 
@@ -86,7 +106,7 @@ class Gradients:
         self._signature: _Signature = []
         self._members: list[list[nn.Parameter]] = []  # of each bucket
         self._bucket_of: dict[int, int] = {}
-        self._hooks: dict[int, list[RemovableHandle]] = {}
+        self._hooks: dict[int, list[_WeakHook]] = {}
         self._local: set[int] = set()  # gradients that have an unaveraged part
         self._late: set[int] = set()  # those of them that their bucket does not carry
         self._absent: set[int] = set()  # autograd has last reached them with None for a gradient
@@ -170,8 +190,8 @@ class Gradients:
     def _register_hooks(self, trainable: list[nn.Parameter]) -> None:
         for p in trainable:
             self._hooks[id(p)] = [
-                p.register_hook(self._interceptor(p)),
-                p.register_post_accumulate_grad_hook(self._accumulated),
+                _WeakHook(p.register_hook, self._interceptor(p)),
+                _WeakHook(p.register_post_accumulate_grad_hook, self._accumulated),
             ]
             if p.grad is not None and compat.in_backward():
                 self._local.add(id(p))  # it may have arrived before the hooks
