@@ -38,7 +38,7 @@ IMPORTS = {
     "torch._models.parallelize": "integrations.accelerate integrations.trainer torch._plan "
     "torch._core",
     "torch._split": "torch._core torch._sharded torch._transport.group "
-    "torch._transport.memory torch._transport.parts torch._models",
+    "torch._transport.memory torch._transport.parts torch._models torch._internals.profiling",
     "torch._models": "torch._internals.dynamo torch._plan torch._core torch._sharded "
     "torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
@@ -56,6 +56,7 @@ FOREIGN = {
     "torch._split.short.limits": "_attn_implementation",
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
     "_BaseDataLoaderIter _global_forward_pre_hooks _join_config _post_forward "
+    "_TorchCompileInductorWrapper "
     "_engine_run_backward _has_any_global_hook _gradient_checkpointing_func",
     "torch._models.adapter": "_cp_plan",
     "torch._models.compiled_layers": "_z3_leaf",

@@ -9,6 +9,7 @@ docs/development/architecture.md lists how long each patch lasts.
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import importlib.util
 import inspect
@@ -133,6 +134,49 @@ def signal_handler(number: int, notice: Callable[[], None]) -> Iterator[None]:
         if not is_finalizing() and signal.getsignal(number) is handler:
             with contextlib.suppress(ValueError):  # another thread has collected a generator
                 signal.signal(number, original)
+
+
+def handed_work(adapt: Callable[[Function], Function]) -> None:
+    """Has each new thread and each task of a thread pool run `adapt(function)`.
+
+    Neither inherits any state from the thread that has started it.
+    """
+    from concurrent.futures import ThreadPoolExecutor
+
+    def start(original: Function, thread: threading.Thread) -> None:
+        run = thread.run
+        if (adapted := adapt(run)) is not run:
+            vars(thread)["run"] = adapted
+        original(thread)
+
+    def submit(
+        original: Function, pool: object, task: Function, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        return original(pool, adapt(task), *args, **kwargs)
+
+    framework_methods(threading.Thread, {"start": start})
+    framework_methods(ThreadPoolExecutor, {"submit": submit})
+
+
+def module_functions(
+    module: ModuleType, names: Iterable[str], look_up: Function, uncompiled: Function
+) -> None:
+    """Has `module.name` give `look_up(name, function)`, which may differ between threads.
+
+    The functions themselves stay, since Dynamo and Numba know them by their identity.
+    """
+
+    def attribute(name: str) -> property:
+        return property(
+            uncompiled(lambda _: look_up(name, vars(module)[name])),
+            lambda _, value: vars(module).update({name: value}),
+            lambda _: vars(module).pop(name),
+        )
+
+    members: dict[str, Any] = {name: attribute(name) for name in names}
+    # dill and cloudpickle know only the exact class of modules.
+    members["__reduce__"] = lambda _: (importlib.import_module, (module.__name__,))
+    module.__class__ = type("module", (type(module),), members)
 
 
 def after_import(name: str, patch: Callable[[ModuleType], None]) -> None:
@@ -294,10 +338,13 @@ def data_assignment(check: Callable[[Any, Any], None]) -> None:
     tensor_class.data = property(data, assign)
 
 
-def weight_attribute(kind: type, name: str, notice: Callable[[Any, Any, bool], None]) -> None:
+def weight_attribute(
+    kind: type, name: str, notice: Callable[[Any, Any, bool], None], uncompiled: Function
+) -> None:
     """Calls `notice(p, value, is_assigned)` at each use of a weight's `.data` or `.grad`.
 
-    PyTorch counts no write through the former, and has no hook for either.
+    PyTorch counts no write through the former, and has no hook for either. `uncompiled` keeps
+    Dynamo out, which would compile the getter into a use of the same attribute.
     """
     tensor_class = sys.modules["torch"].Tensor
     own = vars(kind).get(name)
@@ -314,7 +361,25 @@ def weight_attribute(kind: type, name: str, notice: Callable[[Any, Any, bool], N
         notice(p, value, True)
         original().__set__(p, value)
 
-    setattr(kind, name, property(get, assign, lambda p: original().__delete__(p)))
+    setattr(
+        kind,
+        name,
+        property(uncompiled(get), uncompiled(assign), lambda p: original().__delete__(p)),
+    )
+
+
+def weight_methods(
+    names: Iterable[str], notice: Callable[[Any], None], uncompiled: Function
+) -> None:
+    """Calls `notice(p)` before these methods of `nn.Parameter`, since no hook precedes a write."""
+
+    def write(original: Function, p: object, *args: Any, **kwargs: Any) -> Any:
+        notice(p)
+        return original(p, *args, **kwargs)
+
+    kind = sys.modules["torch.nn"].Parameter
+    for name in names:
+        setattr(kind, name, uncompiled(_around(getattr(kind, name), write)))
 
 
 def autograd_backward(backward: Function) -> Patch:
@@ -362,6 +427,51 @@ def new_modules(notice: Callable[[Any], None]) -> None:
     framework_methods(torch.nn.Module, {"__setstate__": set_state})
 
 
+def module_pickling(reduce_module: Function, reduce_weight: Function) -> None:
+    """Wraps `__reduce_ex__` of modules and weights. Many classes have their own `__getstate__`."""
+    nn = sys.modules["torch.nn"]
+    framework_methods(nn.Module, {"__reduce_ex__": reduce_module})
+    framework_methods(nn.Parameter, {"__reduce_ex__": reduce_weight})
+
+
+def memory_release(collect: Callable[[], None]) -> None:
+    """Calls `collect` before `empty_cache`, and after accelerate has let go of its models."""
+
+    def free_memory(original: Function, *args: Any) -> Any:
+        result = original(*args)
+        collect()
+        return result
+
+    cuda = sys.modules["torch.cuda"]
+    vars(cuda)["empty_cache"] = _after(collect, cuda.empty_cache)
+    after_import(
+        "accelerate.accelerator",
+        lambda module: framework_methods(module.Accelerator, {"free_memory": free_memory}),
+    )
+
+
+def module_tracker(wrapper: Function) -> None:
+    """Wraps the hooks that `FlopCounterMode` puts on all modules, which know no sharded tensor."""
+    tracker = importlib.import_module("torch.utils.module_tracker").ModuleTracker
+    framework_methods(tracker, dict.fromkeys(("_fw_pre_hook", "_fw_post_hook"), wrapper))
+
+
+def cuda_graphs(are_allowed: Callable[[], bool]) -> None:
+    """Asks before Inductor compiles with CUDA graphs. A `mode` would override its global option."""
+    option = "triton.cudagraphs"
+
+    def compile_graph(original: Function, backend: Any, *args: Any, **kwargs: Any) -> Any:
+        by_default = importlib.import_module("torch._inductor.config").triton.cudagraphs
+        if backend.config.get(option, by_default) and not are_allowed():
+            backend = copy.copy(backend)
+            backend.config = backend.config | {option: False}
+        return original(backend, *args, **kwargs)
+
+    framework_methods(
+        sys.modules["torch"]._TorchCompileInductorWrapper, {"__call__": compile_graph}
+    )
+
+
 def input_hook(hook: Function | None) -> None:
     """Sets or removes a forward pre-hook of every module, always under the same key.
 
@@ -387,26 +497,38 @@ def global_hook_warning(has_other_hooks: Callable[[], bool]) -> None:
     names["_has_any_global_hook"] = has_hooks_of_script
 
 
-def operator_results(names: Iterable[str], check: Callable[[str, Any], None]) -> object:
-    """Passes the name and the first result of these ATen operators to `check`, while the returned
-    library lives. A dispatch mode would slow down all operators, and turn off `torch.compile`."""
+_random_wrappers: dict[str, list[Function]] = {}  # by the name of an operator
+
+
+def random_operators(names: Iterable[str], wrapper: Function) -> None:
+    """Calls `wrapper(name, run, *args, **kwargs)` in place of the kernels of these ATen operators.
+
+    A dispatch mode would slow down all operators, turn off `torch.compile`, and cover one thread.
+    """
     import torch
 
-    library = torch.library.Library("aten", "IMPL")
     key = torch.DispatchKey.BackendSelect
+    devices = torch.DispatchKey.CPU, torch.DispatchKey.CUDA
 
     def kernel(name: str, overload: Any, keys: Any, *args: Any, **kwargs: Any) -> Any:
-        result = overload.redispatch(keys.remove(key), *args, **kwargs)
-        check(name, result[0] if isinstance(result, tuple) else result)
-        return result
+        run = functools.partial(overload.redispatch, keys.remove(key))
+        for each in _random_wrappers[name]:
+            run = functools.partial(each, name, run)
+        return run(*args, **kwargs)
 
     for name in names:
         operator = getattr(torch.ops.aten, name)
-        for overload in (getattr(operator, each) for each in operator.overloads()):
-            if overload.has_kernel_for_dispatch_key(torch.DispatchKey.CUDA):
-                checked = functools.partial(torch.compiler.disable(kernel), name, overload)
-                library.impl(overload, checked, key.name, with_keyset=True)
-    return library
+        new_overloads = [] if name in _random_wrappers else operator.overloads()
+        _random_wrappers.setdefault(name, []).append(wrapper)
+        for overload in (getattr(operator, each) for each in new_overloads):
+            if any(map(overload.has_kernel_for_dispatch_key, devices)):
+                wrapped = functools.partial(torch.compiler.disable(kernel), name, overload)
+                _aten_library().impl(overload, wrapped, key.name, with_keyset=True)
+
+
+@functools.cache  # Its kernels last as long as it does.
+def _aten_library() -> Any:
+    return sys.modules["torch"].library.Library("aten", "IMPL")
 
 
 def global_optimizer_hook(hook: Function) -> None:
@@ -525,8 +647,8 @@ def training_events(
     optimizers.register_optimizer_step_post_hook(after_update)
 
 
-def collective_operators(operators: Iterable[Any], notice: Callable[[], None]) -> object:
-    """Calls `notice` before each of these operators of c10d, while the returned library lives.
+def collective_operators(operators: Iterable[Any], notice: Callable[[Any], None]) -> object:
+    """Calls `notice(args)` before each of these c10d operators, while the returned library lives.
 
     DDP calls them from C++. A dispatch mode would be on a stack that the script may pop.
     """
@@ -536,7 +658,7 @@ def collective_operators(operators: Iterable[Any], notice: Callable[[], None]) -
     key = torch.DispatchKey.BackendSelect
 
     def kernel(operator: Any, keys: Any, *args: Any, **kwargs: Any) -> Any:
-        notice()
+        notice(args)
         return operator.redispatch(keys.remove(key), *args, **kwargs)
 
     for operator in operators:

@@ -56,6 +56,9 @@ def _ranks(rank: int | None, size: int | None, defaults: _c.SessionDefaults) -> 
         return rank, size
     if _explicit:
         return _explicit
+    # Ranks from `mp.spawn` inherit the variables that Slurm has given their parent.
+    if os.environ.get("SEQSYNC_SPLIT") and (dist := launch.distributed()):
+        return dist.get_rank(), dist.get_world_size()
     if defaults.problem:
         raise Error(f"CONFIG: {defaults.problem.decode()}", "CONFIG")
     # A pod's index is no rank if the pod starts several processes itself.
@@ -123,10 +126,10 @@ class _Daemon(NamedTuple):
 
     @property
     def default_timeout_ms(self) -> int:
-        """The default to ask a shared daemon for, or 0. A private daemon has it already."""
-        if self.is_shared and self.timeout is None:
-            return rendezvous.TIMEOUT * 1000
-        return 0
+        """The default to ask the daemon for, or 0. The user's variables still override it."""
+        if self.timeout is not None:
+            return 0
+        return int(min(rendezvous.default_timeout() * 1000, _TIMEOUT_MAX_MS))
 
 
 class Session:
@@ -139,8 +142,9 @@ class Session:
     launcher's variables, then to torch.distributed. `store` is a `torch.distributed.Store` through
     which the ranks find each other. `timeout` limits every wait, in seconds, and makes the
     daemon wait as long. Without it, SEQSYNC_STEP_TIMEOUT and SEQSYNC_JOIN_TIMEOUT hold, which
-    default to 30 minutes. The attribute `step_timeout` is the job's, in seconds. Messages about
-    long waits call the session by `owner`, the class name of its module.
+    default to 30 minutes, or to a longer timeout of the script's process groups. The attribute
+    `step_timeout` is the job's, in seconds. Messages about long waits call the session by `owner`,
+    the class name of its module.
 
     With `cp_size`, the job has only so many consecutive ranks, from `first_rank` on, and the
     attributes `rank` and `world_size` count within it. By default `first_rank` is a multiple of

@@ -165,7 +165,8 @@ def _plain(job):
     steps = []
     peaks = []
     with (
-        mock.patch.object(operands, "_first_difference", lambda *_: None),  # they have no values
+        # The operands have no values.
+        mock.patch.object(operands.Operands, "_place_of_fault", lambda *_: None),
         # The turns are planned as for all layers too.
         ranks.planned_as_whole(job, model, all_parameters),
         mock.patch.object(AssumedTransformer, "like", lambda _: transformer),

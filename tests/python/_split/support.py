@@ -3,6 +3,7 @@
 import contextlib
 import gc
 import random
+import re
 import sys
 import warnings
 from typing import NamedTuple
@@ -231,7 +232,7 @@ def _reset_accelerate():
 
 
 def expecting(**marks):
-    """Marks a loop with a `tolerance`, the text of its `warning`, or that it is `whole` in part."""
+    """Marks a loop with a `tolerance`, a pattern of its `warning`, or as `whole` in part."""
 
     def mark(loop):
         vars(loop).update(marks)
@@ -249,7 +250,10 @@ def assert_same(actual, plain, loop, wrapper, size):
     np.testing.assert_allclose(actual.log, plain.log, 10 * tolerance, 1e-7, err_msg=name)
     assert actual.draws == plain.draws, name
     warning = getattr(loop, "warning", None)
-    assert all(warning and warning in text for text in actual.warnings), (name, actual.warnings)
+    assert all(warning and re.search(warning, text) for text in actual.warnings), (
+        name,
+        actual.warnings,
+    )
     if "tokens" in plain.probes and not getattr(loop, "whole", False):
         share = actual.probes["own tokens"] / actual.probes["tokens"]
         assert share < 1 / size + 0.15, f"{name}: this rank has had {share:.0%} of the tokens"

@@ -192,11 +192,12 @@ def _gradients():
         counts.append(len(gradients))
         events.append("gradient")
 
-    def averaging(state, bucket):
+    def averaging(*args, all_reduce=dist.all_reduce, **kwargs):
         events.append("bucket")
-        return default_hooks.allreduce_hook(state, bucket)
+        return all_reduce(*args, **kwargs)
 
-    model.register_comm_hook(None, averaging)
+    dist.all_reduce = averaging  # an unknown hook would get each rank's own gradients
+    model.register_comm_hook(None, default_hooks.allreduce_hook)
     for p in model.parameters():
         p.register_post_accumulate_grad_hook(count_gradients)
     for i in range(6):

@@ -49,7 +49,34 @@ def number_under_attention_dropout(job):
 
 
 def tensor_of_each_rank(job):
-    return with_gain(job, torch.arange(WIDTH).roll(job.rank) / WIDTH)
+    return with_gain(job, torch.arange(WIDTH, device=job.device).roll(job.rank) / WIDTH)
+
+
+def target_of_each_rank(job):
+    """An equal result of `item()` must not end the comparison."""
+
+    class Adding(Net):
+        def forward(self, x):
+            total = hidden()["start"].clone()
+            total += (y := super().forward(x)).mean().item()
+            return y * total  # adds
+
+    model = job.wrap(Adding)
+    HIDDEN["start"] = torch.tensor(1.0 + job.rank, device=job.device)
+    yield model, error(model(job.batch()), 1)
+
+
+def counter_in_a_custom_function(job):
+    """No log shows its operators, so only the outputs differ."""
+    counter = itertools.count(1)
+
+    class Scale(torch.autograd.Function):
+        forward = staticmethod(lambda ctx, x: x * next(counter))
+        backward = staticmethod(lambda ctx, grad: grad)
+
+    model = job.wrap()
+    job.nets[0].last.register_forward_hook(lambda *args: Scale.apply(args[2]))
+    yield model, error(model(job.batch()), 1)
 
 
 def counter_in_c(job):
@@ -124,8 +151,8 @@ def late_update_in_the_call(job):
 
 def update_after_the_call(job):
     model = job.wrap()
-    loss = error(model(job.batch()), 1)
-    job.nets[0].first.bias.data.add_(1)  # changes
+    loss = error(model(job.batch()), 1)  # calls
+    job.nets[0].first.bias.detach().add_(1)  # seqsync gets no notice, and so has no copy
     yield model, loss
 
 
@@ -157,6 +184,8 @@ MISTAKES = [
     (number_of_each_rank, "the ranks give different values to (__)?mul", "# reads"),
     (number_under_attention_dropout, "the ranks give different values to", "# reads"),
     (tensor_of_each_rank, "the ranks give different values to", "# reads"),
+    (target_of_each_rank, "the ranks give different values to", "# adds"),
+    (counter_in_a_custom_function, "a repeat of the model's call gives other values to", None),
     (counter_in_c, "a repeat of the model's call gives other values to", "# counts"),
     (features_by_a_hidden_route, "uses a tensor that has left the model's call", "# leaks"),
     (step_inside_backward, "SGD steps inside the backward pass", None),
@@ -165,16 +194,16 @@ MISTAKES = [
     (late_clip_before_the_average, "uses gradients that have not been averaged", "# clips"),
     (one_rank_drops_a_microbatch, "only some ranks have cleared gradients", "# calls"),
     (late_update_in_the_call, "has changed the weight teacher.weight", "# updates"),
-    (update_after_the_call, "the script has changed the weight first.bias at", "# changes"),
+    (update_after_the_call, "the script has changed the weight first.bias, after", "# calls"),
     (hook_on_features, "an output of the call at .* on which another output depends", "# calls"),
     (one_rank_skips, "all ranks must make the same training calls of Net", None),
 ]
 
 
-def _make(mistake):
+def _make(mistake, device="cpu"):
     """Returns the error. A rank that only learns of another's has a shortened text."""
     set_variable(2)
-    job = Job("DDP")
+    job = Job("DDP", device)
     before = None
     with pytest.raises(seqsync.Error) as raised:
         for model, loss in mistake(job):

@@ -1,17 +1,22 @@
 """Other threads of a script work as in the plain run, at each point of a step that takes turns."""
 
 import queue
+import random
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
 from tiny_models import tiny
 from turns.support import launch as launch
+from turns.support import set_variable
 
 import seqsync.torch
-from _split.support import WIDTH, Net, compare, error
+from _split.short import threshold
+from _split.support import WIDTH, Job, Net, compare, error, expecting
+from seqsync.torch._internals import compat
 
 pytestmark = [pytest.mark.slow, pytest.mark.oldest]
 
@@ -23,12 +28,22 @@ class Background:
 
     def __init__(self, work):
         self._work = work
-        self._pool = ThreadPoolExecutor(1, "background")
+        self._requests = queue.SimpleQueue()
         self._results = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._serve, daemon=True)
+        self._thread.start()
+
+    def _serve(self):
+        while answer := self._requests.get():
+            try:
+                answer.set_result(self._work())
+            except Exception as raised:
+                answer.set_exception(raised)
 
     def __call__(self, *_):
-        if not threading.current_thread().name.startswith("background"):
-            self._results.put(self._pool.submit(self._work).result(DEADLINE))
+        if threading.current_thread() is not self._thread:
+            self._requests.put(answer := Future())
+            self._results.put(answer.result(DEADLINE))
 
     def in_both_passes_of(self, layer):
         layer.register_forward_hook(self)
@@ -90,33 +105,123 @@ def evaluating_the_trained_model(job):
         assert seqsync.torch.explain(net).split_share > 0.9
 
 
-def sampling_during_whole_steps(job):
+def sampling_during_a_whole_step(job):
+    model = job.wrap(tiny)
+    (net,) = job.nets
+    ids = torch.arange(40, device=job.device)[None] % (30 - job.rank)
+    meeting = threading.Barrier(2, timeout=DEADLINE)
+
+    def pause(_ids, scores):
+        meeting.wait()
+        meeting.wait()
+        return scores
+
+    job.train(model, lambda *_: model(ids, labels=ids).loss, steps=1)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(net.generate, ids, max_new_tokens=1, logits_processor=[pause])
+        meeting.wait()
+        job.train(model, lambda *_: model(ids, labels=ids).loss, steps=1)
+        meeting.wait()
+    if hasattr(net, "_seqsync"):
+        assert sum(seqsync.torch.explain(net).batches) == 4
+
+
+def on_helper(function, *arguments):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function, *arguments).result(DEADLINE)
+
+
+def backward_of_two_models_on_helpers(job):
+    models = job.wrap(), job.wrap()
+    for step in range(2):
+        losses = [error(model(job.batch()), 1) for model in models]
+        if step:
+            on_helper(dist.new_group)
+        for loss, model in zip(losses, models, strict=True):
+            on_helper(job.backward, loss, model)
+        job.step(*models)
+
+
+@expecting(whole=True)
+def short_call_with_hidden_weights(job):
+    def make():
+        net = Net(reentrant=True).requires_grad_(False)
+        net.blocks.requires_grad_(True)
+        return net
+
+    model = job.wrap(make)
+    with threshold(100):
+        on_helper(job.backward, error(model(job.batch().requires_grad_()), 1), model)
+    job.step(model)
+
+
+@expecting(whole=True, warning="needs the batches of all ranks at once")
+def collective_that_the_model_hands_on(job):
+    class Counting(Net):
+        def forward(self, x):
+            on_helper(dist.all_reduce, tokens := torch.tensor(x.shape[1]))
+            return super().forward(x) * x.shape[1] / tokens
+
+    model = job.wrap(Counting)
+    job.train(model, lambda x, _: error(model(x), x), steps=2)
+
+
+def draw_that_the_model_hands_on(job):
     model = job.wrap()
-    job.train(model, lambda x, _: error(model(x), x), steps=1)
-    block = seqsync.torch.unsplit(model) if hasattr(model.module, "_seqsync") else torch.no_grad()
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(block.__enter__).result(DEADLINE)
-        job.train(model, lambda x, _: error(model(x), x), steps=1)
-        pool.submit(block.__exit__, None, None, None).result(DEADLINE)
+    job.nets[0].first.register_forward_hook(lambda *args: args[2] * on_helper(random.random))
+    job.train(model, lambda x, _: error(model(x), x), steps=2)
 
 
-def backward_on_another_thread(job):
-    model = job.wrap(Net)
-    with ThreadPoolExecutor(1) as pool:
-        for _ in range(2):
-            pool.submit(job.backward, error(model(job.batch()), 1), model).result(DEADLINE)
-            job.step(model)
+def test_work_that_the_script_or_the_model_hands_to_a_thread_is_their_own(launch):
+    loops = backward_of_two_models_on_helpers, short_call_with_hidden_weights
+    loops += collective_that_the_model_hands_on, draw_that_the_model_hands_on
+    launch(compare, 2, [("DDP", loop) for loop in loops])
+
+
+class WithoutDropout(Net):
+    def __init__(self):
+        super().__init__()
+        self.blocks.eval()
+
+
+def loading_at_random(job):
+    """The loader draws in each pass, so the plain run has the first of its numbers."""
+    samples = queue.SimpleQueue()
+
+    def load():
+        numbers = random.random(), np.random.rand(), torch.rand(()).item()
+        samples.put((*numbers, torch.randperm(1000)[0].item(), random.randrange(1000)))
+
+    train_beside(job, job.wrap(WithoutDropout), lambda: load() or 0)
+    while samples.qsize() < 20:
+        load()
+    job.log += [number for _ in range(20) for number in samples.get()]
 
 
 LOOPS = (
+    loading_at_random,
     saving,
     training_a_probe,
     evaluating_the_trained_model,
-    sampling_during_whole_steps,
-    backward_on_another_thread,
+    sampling_during_a_whole_step,
 )
 
 
 def test_no_other_thread_is_taken_for_a_part_of_a_turn(launch):
     lines, _ = launch(compare, 2, [("DDP", loop) for loop in LOOPS])[0]
     assert not [line for line in lines if "comes between its call" in line]
+
+
+def _counted_groups():
+    set_variable(2)
+    job = Job("DDP")
+    saving(job)
+    used = dist.new_group(backend="gloo")
+    dist.barrier(used)
+    assert set(compat.collectives_begun()) == {
+        f"group {x.group_name}" for x in (dist.group.WORLD, used)
+    }
+
+
+def test_a_background_collective_does_not_look_like_a_script_that_has_gone_on(launch):
+    launch(_counted_groups)

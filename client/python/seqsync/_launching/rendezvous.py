@@ -85,11 +85,21 @@ def group_store(world_size: int) -> Any:
     return None
 
 
+def default_timeout() -> float:
+    """The seconds to wait unless the user has set them, and never fewer than the script would."""
+    if distributed() is None:
+        return TIMEOUT
+    from seqsync.torch._internals import compat
+
+    return max([TIMEOUT, *compat.group_timeouts()])
+
+
 def _join_timeout() -> float:
     """SEQSYNC_JOIN_TIMEOUT in seconds. The library reports an invalid value."""
     terms = re.findall(r"(\d*\.?\d+)\s*([^\d.\s]+)", os.environ.get("SEQSYNC_JOIN_TIMEOUT", ""))
     units = {name: factor for names, factor in _UNITS.items() for name in names.split()}
-    return sum(float(number) * units.get(unit.lower(), 0) for number, unit in terms) or TIMEOUT
+    seconds = sum(float(number) * units.get(unit.lower(), 0) for number, unit in terms)
+    return seconds or default_timeout()
 
 
 def run_store(rank: int, world_size: int, timeout: float) -> Any:

@@ -97,6 +97,7 @@ class Jobs:
         self.min_ranks = 0  # not 0 in an elastic job
         # If set, the context has only these ranks, and another one looks after the parameters.
         self.subgroup: range | None = None
+        self.has_independent_groups = False  # the script averages, so one group may fail alone
         self.shares_streams = False  # whether the script draws the same numbers on all ranks
         self.is_training = False  # whether the latest step has gradients
         self.loss = LatestLoss()
@@ -243,7 +244,7 @@ class Jobs:
         self._on_abort()
         self.gradients.rewind(in_step=False)
         self.current.session.abort(cause)
-        if self.world:
+        if self.world and not self.has_independent_groups:
             self.world.abort(cause)
 
     def close(self) -> None:

@@ -68,6 +68,7 @@ def on_all_ranks(runtime: Runtime, device: torch.device) -> Iterator[None]:
         if shared is None:
             raise
         runtime.jobs.abort(error)
+        runtime.jobs.current.has_failed_on_all_ranks = True
         # The ranks have come to different points of the call, so all go back to its start.
         runtime.history = history
         restore_streams()
@@ -81,7 +82,8 @@ def on_all_ranks(runtime: Runtime, device: torch.device) -> Iterator[None]:
 
 def _is_one_call_of_all_ranks(runtime: Runtime) -> bool:
     """Other groups would not skip their batch, and a backward pass has changed some gradients."""
-    if runtime.groups.total > 1 or runtime.jobs.subgroup or runtime.min_ranks:
+    needs_other_groups = runtime.groups.total > 1 and not runtime.jobs.has_independent_groups
+    if needs_other_groups or runtime.jobs.subgroup or runtime.min_ranks:
         return False
     return runtime.group.size > 1 and not compat.in_backward()
 

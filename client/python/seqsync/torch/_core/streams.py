@@ -121,6 +121,14 @@ def _digest(state: object) -> int:
     return zlib.crc32(pickle.dumps(state))
 
 
+def are_equal(a: Any, b: Any) -> bool:
+    """Returns whether two states of one stream are equal. NumPy's has arrays in a dict."""
+    if isinstance(a, dict) and isinstance(b, dict):
+        return all(are_equal(value, b.get(key)) for key, value in a.items())
+    matches = a == b
+    return matches if isinstance(matches, bool) else bool(matches.all())
+
+
 def get_states(device: torch.device) -> list[Any]:
     """Returns the states of torch on the CPU and on `device`, of `random`, and of NumPy."""
     return [stream.get() for stream in _streams(device)]

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
+from torch.utils.module_tracker import ModuleTracker
 
 from seqsync._patches import patched
 from seqsync.torch._internals import private_names, versions
@@ -277,13 +278,29 @@ def active_modes() -> ActiveModes:
 
 @contextlib.contextmanager
 def with_modes(modes: ActiveModes) -> Iterator[None]:
-    """Activates them on this thread. Entering them again would reset such as a FLOP counter."""
-    with contextlib.ExitStack() as stack:
+    """Makes them this thread's only modes. Entering them again would reset a FLOP counter."""
+    with _disable_current_modes(), contextlib.ExitStack() as stack:
         for source, own in zip((torch.overrides, torch.utils._python_dispatch), modes, strict=True):
             for mode in own:
                 source._push_mode(mode)
                 stack.callback(source._pop_mode)
         yield
+
+
+def counts_flops(mode: object) -> bool:
+    """Whether a mode of operators is that of `FlopCounterMode`, which changes no result."""
+    return type(mode).__module__ == "torch.utils.flop_counter"
+
+
+def objects_for_autograd() -> dict[str, Any]:
+    """The Python objects that autograd would pass from this thread to its own, by their keys."""
+    keys = "context", "tree_manager_containers", "tree_manager_locks"
+    return {key: torch._C._get_obj_in_tls(key) for key in keys if torch._C._is_key_in_tls(key)}
+
+
+def set_objects_for_autograd(objects: dict[str, Any]) -> None:
+    for key, value in objects.items():
+        torch._C._stash_obj_in_tls(key, value)
 
 
 def uncompiled(function: F, recursive: bool = True) -> F:
@@ -302,6 +319,21 @@ def never_begins_graph(function: F) -> F:
 
 # Sets the callback to which this thread passes its frames, or None. Returns the previous one.
 set_compiler: Callable[[Any], object] = torch._C._dynamo.eval_frame.set_eval_frame
+
+
+def outside_graphs(function: F) -> F:
+    """Like `uncompiled`, but cheap enough for each use of an attribute. No graph may call it."""
+
+    @never_begins_graph
+    @functools.wraps(function)
+    def eager(*args: Any, **kwargs: Any) -> Any:
+        compiler = set_compiler(None)
+        try:
+            return function(*args, **kwargs)
+        finally:
+            set_compiler(compiler)
+
+    return cast(F, eager)
 
 
 def unrecorded(function: F) -> F:
@@ -444,10 +476,14 @@ def parameters_of(module: nn.Module) -> dict[str, nn.Parameter | None]:
 
 
 def has_global_hooks() -> bool:
-    """Whether every module has a hook besides one forward pre-hook."""
+    """Whether every module has a hook besides one forward pre-hook and those of a FLOP counter."""
     source = nn.modules.module
+
+    def count(table: dict[int, Any]) -> int:
+        return sum(type(getattr(x, "__self__", None)) is not ModuleTracker for x in table.values())
+
     tables = source._global_forward_hooks, source._global_backward_hooks
-    return any(tables) or len(source._global_forward_pre_hooks) > 1
+    return any(map(count, tables)) or count(source._global_forward_pre_hooks) > 1
 
 
 # The fused attention kernels. Only these operators return the log-sum-exp.
@@ -687,6 +723,11 @@ def make_ddp_dynamic(ddp: Any) -> None:
         torch.distributed._register_comm_hook(ddp.reducer, state, hook)  # type: ignore[attr-defined]
 
 
+def communication_hooks(ddp: Any) -> list[Any]:
+    """The functions that the script has passed to `register_comm_hook`."""
+    return [hook for hook, _state in ddp._comm_hooks]
+
+
 def experimental_option_of_ddp(ddp: Any) -> str | None:
     """Names an option with which DDP averages in hooks of its own, or steps the optimizer."""
     if getattr(ddp, "_use_python_reducer", False):
@@ -703,12 +744,37 @@ def collective_operators() -> list[Any]:
     return [getattr(torch.ops.c10d, name).default for name in own if "." not in name]
 
 
+def group_timeouts() -> list[float]:
+    """The timeouts of this rank's process groups of Gloo and NCCL, in seconds."""
+    seconds = []
+    groups: list[Any] = list(torch.distributed.distributed_c10d._world.pg_names)
+    for group in groups:
+        with contextlib.suppress(AttributeError, RuntimeError):  # another backend has no options
+            backends = map(group._get_backend, group._device_types)
+            seconds += [backend.options._timeout.total_seconds() for backend in backends]
+    return seconds
+
+
+def name_of_group(arguments: Iterable[object]) -> str | None:
+    """The name of the process group among the `arguments` of a collective's operator."""
+    boxed = next((x for x in arguments if isinstance(x, torch.ScriptObject)), None)
+    if boxed is None:
+        return None
+    group = torch.distributed.ProcessGroup.unbox(boxed)
+    return torch.distributed.distributed_c10d._world.pg_names.get(group)
+
+
+# For each group, by name, whether only background threads have used it. Its collectives then say
+# nothing about the line at which the script is.
+is_background_group: dict[str, bool] = {}
+
+
 def collectives_begun() -> dict[str, int]:
-    """Their number in each process group of Gloo or NCCL that this rank is a member of."""
+    """Their number in each process group of Gloo or NCCL that this rank's script is a member of."""
     counts = {}
     if torch.distributed.is_available():
         for group, name in list(torch.distributed.distributed_c10d._world.pg_names.items()):
-            if type(group) is torch.distributed.ProcessGroup:
+            if type(group) is torch.distributed.ProcessGroup and not is_background_group.get(name):
                 with contextlib.suppress(RuntimeError):  # another backend does not count
                     counts[f"group {name}"] = cast(Any, group)._get_sequence_number_for_group()
     return counts

@@ -214,7 +214,10 @@ NCCL = Feature(
 TURNS = Feature(
     "training in turns",
     {
-        "torch._C": "_dispatch_get_all_op_names",
+        "torch": "_TorchCompileInductorWrapper _inductor",
+        "torch.utils.module_tracker.ModuleTracker": "_fw_post_hook _fw_pre_hook",
+        "torch._C": "_dispatch_get_all_op_names _get_obj_in_tls _is_key_in_tls _stash_obj_in_tls",
+        "torch.distributed.ProcessGroup": "_device_types",
         "torch.autograd": "_engine_run_backward",
         "torch.distributed.distributed_c10d": "_new_process_group_helper",
         "torch.nn.Module()": "_modules _non_persistent_buffers_set",

@@ -137,8 +137,10 @@ def dispatch(
 ) -> Any:
     """Returns `func(*args, **kwargs)`, computed by `rule` if possible."""
     if log := operand_log.current():
-        read = operand_log.values_read(args, kwargs, writes)
-        return log.run(name, read, lambda: dispatch(func, args, kwargs, name, rule, writes, query))
+        read = operand_log.values_read(name, args, kwargs, writes)
+        return log.run(
+            name, read, writes, lambda: dispatch(func, args, kwargs, name, rule, writes, query)
+        )
     if views.rewinding.period:  # a checkpoint is recomputing
         args, kwargs = each_tensor((args, kwargs), views.as_before)
     signature = None

@@ -3,7 +3,8 @@
     x = x * SETTINGS["strength"] + self.table[:length]    # a number, and a plain tensor
 
 Each rank takes these from its own process. `_split/turns/operands.py` compares the
-ranks' logs. A sharded operand needs no entry, since it follows from earlier ones.
+ranks' logs. A sharded operand needs no entry, since it follows from earlier ones. A result that
+leaves the sharded tensors gets one, as that of `item()` does, since it may come back as an operand.
 """
 
 from __future__ import annotations
@@ -13,10 +14,12 @@ import functools
 import sys
 import threading
 import weakref
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import CodeType, FrameType
 from typing import Any, NamedTuple, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -30,12 +33,23 @@ FOLDED = 1021  # elements that stand for a larger tensor; a prime, so that rows 
 _NUMBERS = bool, int, float, complex, torch.dtype
 # These read no values of their other operands, and may name this rank's device.
 _CONVERSIONS = frozenset("to cuda type type_as view_as reshape_as expand_as".split())
+# With `beta=0`, these do not read their first operand.
+_SCALED_SUMS = frozenset("addmm addbmm baddbmm addmv addr".split())
+# These return the values of a tensor in a Python object.
+_EXPORTS = frozenset(
+    "item tolist numpy equal allclose is_nonzero __array__ __bool__ __contains__ __float__ "
+    "__index__ __int__".split()
+)
+_ROUNDINGS = frozenset("round floor ceil trunc sign".split())
+# These allocate buffers that they fill at once, for shards and gathered weights.
+_FRAMEWORKS = "seqsync.", "deepspeed.", "torch.distributed."
 # Between the line that calls an operator and `OperandLog.run`, frames come from these modules.
 _PASSING = (
     *("torch.", "seqsync._patches", "seqsync.torch._sharded.dispatch"),
     *("seqsync.torch._sharded.tensor", "seqsync.torch._sharded.interop.custom"),
     *("seqsync.torch._sharded.interop.functions", "seqsync.torch._sharded.interop.xformers"),
     *("seqsync.torch._sharded.reporting.observer", "seqsync.torch._sharded.operand_log"),
+    "seqsync.torch._split.turns.new_memory",
 )
 
 
@@ -47,6 +61,7 @@ class LoggedOperator(NamedTuple):
     line: int
     numbers: list[object]  # also options and shapes
     tensors: list[int]  # their positions in `OperandLog.summaries`
+    is_result: bool = False  # it describes the result of the operator, and not its operands
 
 
 class OperandLog:
@@ -57,19 +72,60 @@ class OperandLog:
         self.summaries: list[Tensor | StartedChecksum] = []  # the former for floats
         self.weights: set[int] = set()  # the ids of the parameters among the operands
         self.has_16_bits = False
+        self.has_choices = False  # an operator has turned floats into indices or flags
+        self.is_compiled = False  # a graph has run, whose operators are not logged
         self.has_tensor_hooks = False  # the model has registered one
         self._positions: dict[int, tuple[weakref.ref[Tensor], int, int]] = {}  # by a tensor's id
 
-    def run(self, name: str, operands: Iterable[object], compute: Callable[[], T]) -> T:
+    def run(
+        self, name: str, operands: Sequence[object], writes: bool, compute: Callable[[], T]
+    ) -> T:
         """Records an operator of the model, but not those that its rule runs on this rank."""
         frame = _caller()
-        if not _is_in_seqsync(frame):
-            self.add(name, () if name in _CONVERSIONS else operands, frame)
+        if _is_in_seqsync(frame) or _is_in_own_hook():
+            return paused(compute)
+        self.add(name, () if name in _CONVERSIONS else operands, frame)
+        result = paused(compute)
+        if name in _EXPORTS:
+            self._add_result(name, [result.tobytes() if isinstance(result, np.ndarray) else result])
+            return result
+        # In these cases, a plain result may have values that no entry has shown.
+        is_unlogged = writes or name in _CONVERSIONS or name.startswith(("new_", "_base", "empty"))
+        for x in result if isinstance(result, tuple) else [result]:
+            if isinstance(x, Tensor):
+                self._note_tensor(name, operands[0] if operands else None, x, is_unlogged)
+        return result
+
+    def run_compiled(self, operands: Iterable[object], compute: Callable[[], T]) -> T:
+        """Records a compiled graph as one operator."""
+        self.is_compiled = True
+        self.add("a compiled function", operands)
         return paused(compute)
 
+    def _note_tensor(self, name: str, operand: object, x: Tensor, is_unlogged: bool) -> None:
+        """Notes the precision of the result `x`, and what the model can learn of its values."""
+        with compat.without_subclasses():
+            dtype = x.dtype
+            is_from_floats = isinstance(operand, Tensor) and operand.dtype.is_floating_point
+            shape = tuple(x.shape) if self.has_choices and not x.is_nested else None
+        is_discrete = not (dtype.is_floating_point or dtype.is_complex) or name in _ROUNDINGS
+        self.has_choices |= is_from_floats and is_discrete
+        self.has_16_bits |= dtype.is_floating_point and dtype.itemsize <= 2
+        if is_unlogged:
+            return
+        if type(x) is Tensor:
+            self._add_result(name, [x])
+        elif shape:  # it may count the choices, as that of `nonzero` does
+            self._add_result(name, [shape])
+
+    def _add_result(self, name: str, values: Iterable[object]) -> None:
+        operator = self.entries[-1]
+        entry = LoggedOperator(name, operator.file, operator.line, [], [], is_result=True)
+        self._describe(values, entry)
+        self.entries.append(entry)
+
     def add(self, name: str, operands: Iterable[object], frame: FrameType | None = None) -> None:
-        hook = running.script_hook
-        if hook is not None and not hook.is_common:  # other ranks do not have it
+        if _is_in_own_hook():
             return
         frame = frame or _caller(skips_seqsync=True)
         entry = LoggedOperator(name, frame.f_code.co_filename, frame.f_lineno, [], [])
@@ -77,10 +133,12 @@ class OperandLog:
         self.entries.append(entry)
 
     def add_outputs(self, model_name: str, tensors: list[Tensor], line: str) -> None:
+        """Ends the log with two entries: the outputs that need a gradient, and the others."""
         file, _, number = line.rpartition(":")
-        entry = LoggedOperator(f"the output of {model_name}", file, int(number), [], [])
-        self._describe(tensors, entry)
-        self.entries.append(entry)
+        for is_trained in (True, False):
+            entry = LoggedOperator(f"the output of {model_name}", file, int(number), [], [])
+            self._describe((x for x in tensors if x.requires_grad == is_trained), entry)
+            self.entries.append(entry)
 
     def _describe(self, values: Iterable[Any], entry: LoggedOperator) -> None:
         for x in values:
@@ -93,6 +151,8 @@ class OperandLog:
                 entry.numbers.append(x)
             elif kind is tuple or kind is list:
                 self._describe(x, entry)
+            elif kind is bytes:
+                entry.numbers.append(zlib.crc32(x))
             elif kind is slice:
                 self._describe((x.start, x.stop, x.step), entry)
             elif isinstance(x, float):  # as of NumPy
@@ -138,9 +198,27 @@ def current() -> OperandLog | None:
     return None if active.is_paused or compat.in_transform() else active.log
 
 
-def values_read(args: Sequence[object], kwargs: Mapping[str, object], writes: bool) -> list[object]:
+def is_called_by_model() -> bool:
+    """Returns whether the running operator is logged, and no framework has called it."""
+    frame = sys._getframe()
+    while frame.f_back and frame.f_globals.get("__name__") in _PASSING:
+        frame = frame.f_back
+    is_of_framework = str(frame.f_globals.get("__name__")).startswith(_FRAMEWORKS)
+    return current() is not None and not is_of_framework
+
+
+def _is_in_own_hook() -> bool:
+    """Returns whether a hook is running that other ranks do not have."""
+    hook = running.script_hook
+    return hook is not None and not hook.is_common
+
+
+def values_read(
+    name: str, args: Sequence[object], kwargs: Mapping[str, object], writes: bool
+) -> list[object]:
     """Returns the operands without the target, which may have no values yet."""
-    return [*args[writes:], *(x for key, x in kwargs.items() if key not in ("out", "device"))]
+    skipped = writes or (name in _SCALED_SUMS and bool(kwargs.get("beta") == 0))
+    return [*args[skipped:], *(x for key, x in kwargs.items() if key not in ("out", "device"))]
 
 
 def paused(compute: Callable[[], T]) -> T:

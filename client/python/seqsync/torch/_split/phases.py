@@ -6,14 +6,15 @@ transitions between the phases, and a test compares that drawing with `TRANSITIO
 Note [Threads of a call]
 seqsync's patches are process-wide. They also see the collectives, model calls and backward passes
 of the script's other threads, such as one that saves a checkpoint. Those must behave as in the
-plain run. So a patch never asks what the process is doing, but only what its own thread is doing.
-Three kinds of threads can take part in a call:
+plain run. So a patch takes a line for a part of a turn only on one of these threads:
 
 - the *script's thread*, which has made the call, or has later begun its backward pass
 - a thread of autograd, while it runs a backward pass for the script's thread
 - seqsync's worker thread, while one of the other two waits for it (turns/threads.py)
+- a thread that the model starts in a pass, or a thread pool while it runs a task from a pass
 
-A turn never uses autograd's threads, since each of its passes turns them off.
+A turn never uses autograd's threads, since each of its passes turns them off. A thread that goes
+on with the training, as by calling the model, may release the calls of any other.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import enum
 import threading
 import weakref
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import torch
 
@@ -73,6 +75,7 @@ Release = Callable[[str | None], None]
 
 class _Thread(threading.local):
     calls: tuple[CallState, ...] = ()  # that this thread is inside, the innermost last
+    has_met = False  # it has met the other ranks for a call
 
 
 _thread = _Thread()
@@ -88,7 +91,7 @@ class CallState:
         model: The `WatchedModel` that the script has called.
     """
 
-    def __init__(self, model: object) -> None:
+    def __init__(self, model: Any) -> None:
         self.model = model
         self.script_thread = threading.get_ident()
         self.obstacle: str | None = None  # the first reason why the running pass cannot be a turn
@@ -108,6 +111,9 @@ class CallState:
                 "two threads train the model at once, this is a fault in seqsync"
             )
         self._phase = phase
+        if phase is Phase.ENDED:  # a thread that it has started must not keep the model alive
+            self.model = None
+        _thread.has_met |= phase is Phase.AGREEING
         if phase is Phase.HOLDING:
             _holders[self] = self._release()
         else:
@@ -180,6 +186,24 @@ def of_thread(*phases: Phase) -> CallState | None:
 def is_busy() -> bool:
     """Returns whether this thread runs a turn or seqsync's own code, and not the script."""
     return of_thread(*BUSY) is not None
+
+
+def as_part_of_pass(work: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns `work` for another thread. If a pass hands it on, it takes part in that call."""
+    call = of_thread(*PASSES)
+    if call is None:
+        return work
+
+    def joined(*args: Any, **kwargs: Any) -> Any:
+        with call.joined():
+            return work(*args, **kwargs)
+
+    return joined
+
+
+def is_background_thread() -> bool:
+    """Returns whether this thread has never taken part in a split call, as a logger has not."""
+    return not (_thread.has_met or is_busy() or compat.in_backward())
 
 
 def of_process(*phases: Phase) -> list[CallState]:

@@ -68,6 +68,7 @@ class Job:
         self.batch: Batch | None = None  # of the open step
         self.layers: dict[Layer, list[int]] = {}
         self.has_buckets = False
+        self.has_failed_on_all_ranks = False  # with the same error; see out_of_memory.py
         self._spaces: dict[Mask, int] = {}
         self._digest = 0  # of the latest plan
         self._schedules: dict[Layer, Schedule] = {}  # under that plan

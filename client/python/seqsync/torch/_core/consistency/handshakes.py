@@ -76,6 +76,7 @@ class Handshakes(abc.ABC):
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
         self.is_needed = False  # whether some rank may hold a sharded tensor; equal on all ranks
+        self.expects_absence = False  # of some rank at the next call, so all should notice it soon
         self.in_hook = False  # of the script, which may wait for other ranks in its own way
         self._key = 0  # in the store. It is random, since a restarted run may find the old store.
         self._count = 0
@@ -177,14 +178,15 @@ class Handshakes(abc.ABC):
         if idle < ABSENCE_SECONDS and not any(self._progress().values()):
             return
         # All ranks share one store, so it is asked less often if no read is likely.
-        interval = min(idle / 10, 1.0) if self.is_needed else 5.0
+        interval = min(idle / 10, 1.0) if self.is_needed or self.expects_absence else 5.0
         if now - max(self._polled_time, self._latest_time) >= interval:
             self._polled_time = now
             self._answer()
 
     def _post(self, waiting: _Waiting, seconds: float) -> None:
         """Tells the other ranks, through the store, where this one has waited for `seconds`."""
-        if seconds < _POST_AFTER_SECONDS.get(waiting.intent, float("inf")):
+        is_urgent = self.expects_absence and waiting.intent == Intent.CALL
+        if seconds < _POST_AFTER_SECONDS.get(waiting.intent, float("inf")) and not is_urgent:
             return
         if time.monotonic() - self._polled_time < min(seconds / 10, 1.0):
             return

@@ -41,6 +41,19 @@ class PlanHistory:
     def __init__(self) -> None:
         self.layers: dict[Hashable, int] = {}  # the calls of a step with one shape, by their kind
         self._lost: OrderedDict[Hashable, float] = OrderedDict()  # seconds, by shape
+        self.shared: Choices | None = None
+
+    @contextlib.contextmanager
+    def sharing(self, choices: Choices) -> Iterator[None]:
+        """Has the calls in the block keep their choices in `choices`, and reuse those in there.
+
+        A repeated pass must take the kernels of its first run, since others round differently.
+        """
+        self.shared = choices
+        try:
+            yield
+        finally:
+            self.shared = None
 
     def pays(self, shape: Hashable, saving: float) -> bool:
         """Returns whether to use a plan for `shape`, which saves so many seconds in this step.
@@ -75,6 +88,7 @@ class _Choice(NamedTuple):
 
 
 _UNCHANGED = _Choice()
+Choices = dict[Hashable, _Choice]
 
 
 class KernelChoices:
@@ -83,7 +97,7 @@ class KernelChoices:
     def __init__(self, history: PlanHistory) -> None:
         self._history = history
         self._layers = dict(history.layers)
-        self._choices: dict[Hashable, _Choice] = {}
+        self._choices: Choices = {} if history.shared is None else history.shared
         self._uses: Counter[Hashable] = Counter()
 
     def _choice(self, kind: Hashable, shape: Hashable, choose: Callable[[], _Choice]) -> _Choice:

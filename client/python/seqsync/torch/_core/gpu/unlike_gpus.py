@@ -13,8 +13,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import weakref
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -110,9 +110,14 @@ def share_script(holder: object, gpus: UnlikeGpus | None) -> None:
 
 
 @functools.cache
-def _watch_operators() -> object:
-    """Returns the patch, which lasts since it is cached."""
-    return _patches.operator_results(_RANDOM_OPERATORS, _check)
+def _watch_operators() -> None:
+    _patches.random_operators(_RANDOM_OPERATORS, _run_and_check)
+
+
+def _run_and_check(name: str, run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    result = run(*args, **kwargs)
+    _check(name, result[0] if isinstance(result, tuple) else result)
+    return result
 
 
 def _check(operator: str, result: Tensor) -> None:

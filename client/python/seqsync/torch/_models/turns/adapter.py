@@ -52,12 +52,7 @@ class _Process:
         return self.verifying_thread == threading.get_ident() or compat.in_backward()
 
 
-class _Thread(threading.local):
-    unsplit: tuple[TurnAdapter, ...] = ()  # the watched models that it has suspended
-
-
 process = _Process()
-_thread = _Thread()
 
 
 @contextlib.contextmanager
@@ -98,16 +93,14 @@ class TurnAdapter(Adapter):
 
     @property
     def is_inside_unsplit(self) -> bool:
-        """Whether this thread is inside `unsplit` or `generate`."""
-        return bool(vars(self).get("suspended")) or self in _thread.unsplit
+        """Whether the script is inside `unsplit`, or a turn is inside `generate`."""
+        return bool(vars(self).get("suspended"))
 
-    @contextlib.contextmanager
-    def unsplit(self) -> Iterator[None]:
-        """Suspends the split. One thread may sample from a watched model while another trains."""
-        is_local = self.is_watched and not (_is_in_turn() or process.is_verifying)
-        block = patched(_thread, "unsplit", (*_thread.unsplit, self))
-        with block if is_local else super().unsplit():
-            yield
+    def _generate(self, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+        """Outside a turn, it suspends nothing, since another thread may train meanwhile."""
+        if self.is_watched and not (_is_in_turn() or process.is_verifying):
+            return (yield args, kwargs)
+        return (yield from super()._generate(model, args, kwargs))
 
     def comparable(self, inputs: Inputs) -> Inputs:
         return own_device.hidden_in(inputs, streams.device_of(self.context.runtime.device))

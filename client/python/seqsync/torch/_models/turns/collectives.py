@@ -22,11 +22,13 @@ OF_FRAMEWORKS = (
 )
 _PASSING = "torch.", "seqsync.", "accelerate.", "lightning.", "contextlib"
 
-_notices: list[Callable[[], None]] = []
+Notice = Callable[[tuple[object, ...]], None]
+
+_notices: list[Notice] = []
 
 
-def watch(notice: Callable[[], None]) -> None:
-    """Calls `notice` before each collective, from now on."""
+def watch(notice: Notice) -> None:
+    """Calls `notice` with the arguments of each collective before it begins, from now on."""
     _install()
     if notice not in _notices:
         _notices.append(notice)
@@ -38,9 +40,9 @@ def _install() -> object:
     return _patches.collective_operators(compat.collective_operators(), _notify)
 
 
-def _notify() -> None:
+def _notify(arguments: tuple[object, ...]) -> None:
     for notice in _notices:
-        notice()
+        notice(arguments)
 
 
 def line_of_script() -> str | None:

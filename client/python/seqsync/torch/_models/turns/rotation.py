@@ -181,7 +181,7 @@ class Rotation:
         self._buffers.redo_own_turn()
 
 
-def _warn_of_collective() -> None:
+def _warn_of_collective(_arguments: object) -> None:
     is_in_body = process.loop_turn and not compat.in_backward()
     if is_in_body and (line := collectives.line_of_script()):
         name = collectives.name_for_script()

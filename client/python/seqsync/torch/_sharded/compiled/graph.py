@@ -56,8 +56,7 @@ class SplitGraph:
 
     def __call__(self, *args: object) -> Any:
         if log := operand_log.current():  # its operators run only where a rank has no stretch yet
-            log.add("a compiled function", args)
-            return operand_log.paused(lambda: self(*args))
+            return log.run_compiled(args, lambda: self(*args))
         if views.rewinding.period:  # a checkpoint is recomputing
             args = each_tensor(args, views.as_before)
         values = dict(zip(self._arguments, args, strict=True))

@@ -24,11 +24,14 @@ from seqsync.torch._sharded.tensor import (
 from seqsync.torch._transport import group
 
 
+# Dynamo would compile these two into a use of `x.data`, which calls them again.
+@compat.never_begins_graph
 def data(x: Tensor) -> Tensor:
     result: Tensor = _DATA.__get__(x)
     return result
 
 
+@compat.never_begins_graph
 def _set_data(x: Tensor, value: Tensor) -> None:
     if is_split(value):  # the gathered tensor is cached, so `x` must not share its memory
         _DATA.__set__(x, full_tensor(value).detach().clone())

@@ -138,6 +138,29 @@ def _register(x: Sharded, hook: Hook, last: bool) -> object:
     return node.register_prehook(lambda grads: local_hook(grads[output_nr]))
 
 
+def gradient_tap(x: Sharded) -> Callable[[Callable[[Tensor], None]], object]:
+    """Returns a function with which all ranks can later ask for the whole gradient of `x`.
+
+    It takes the function that gets this gradient, and does not keep the memory of `x`.
+    """
+    local = source_of(x).local
+    node: Any = local.grad_fn
+    output_nr = local.output_nr
+    receivers: list[Callable[[Tensor], None]] = []
+
+    def pass_on(grad: Tensor) -> None:
+        with agreed():
+            receivers.pop()(full_tensor(grad))
+
+    local_hook = _as_local_hook(x, pass_on)
+
+    def tap(receiver: Callable[[Tensor], None]) -> object:
+        receivers.append(receiver)
+        return node.register_prehook(lambda grads: local_hook(grads[output_nr]))
+
+    return tap
+
+
 def _as_local_hook(x: Sharded, hook: Hook) -> Hook:
     """Turns a hook on `x` into one on its local tensor, which must not keep `x` alive."""
     source = source_of(x)

@@ -7,6 +7,9 @@
 Turns leave each rank with a part of all gradients of its group. Their average is right, but no
 other use of them is. Summing each turn's gradients on its owner costs a reduction and a second set
 of gradients. So that is done until the first average, and after it only if the script needs it.
+
+A script that begins to *read* them later gets a warning, and its own gradients from the next step
+on. One that begins to *change* them later gets an error, since its weights would differ.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import torch
 from torch import Tensor, nn
 
-from seqsync.errors import UnsupportedError
+from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split.state.weight_access import GradientUse
 from seqsync.torch._transport.group import Group
@@ -52,7 +55,7 @@ class LocalGradients:
     def after_backward(self, are_mixed: bool) -> None:
         """Begins to watch the gradients, which a backward pass has left without an average."""
         self.are_mixed |= are_mixed
-        self._use = GradientUse(self._find_weights())
+        self._use = GradientUse(self._find_weights(), self.are_mixed)
 
     def end(self) -> None:
         """Stops watching the gradients, since they have been averaged, cleared or applied."""
@@ -61,15 +64,19 @@ class LocalGradients:
         self._use = None
 
     def check(self) -> None:
-        """Raises if the script has used mixed gradients, other than to clear them."""
-        line = self._use and self._use.line
-        if not line:
+        """Raises if the script has changed mixed gradients, other than to clear them."""
+        use = self._use
+        if use is None or use.line is None:
             return
         grads = (p.grad for p in self._find_weights())
-        if any(grad is not None and grad.any() for grad in grads):
-            self._note_use(line)
-        else:
+        if not any(grad is not None and grad.any() for grad in grads):
             self.end()
+        elif use.has_only_read():
+            warn_of_mixed_reading(use.line)
+            self.report_cost(use.line)
+            self._use = GradientUse(self._find_weights(), self.are_mixed)
+        else:
+            self._note_use(use.line)
 
     def before_step(self, stepped: Iterable[int]) -> None:
         """Counts an optimizer's step as a use of the gradients.
@@ -90,12 +97,25 @@ class LocalGradients:
                 f"{line} uses gradients that have not been averaged, and so are mixed with those "
                 "of other ranks' batches; use them after their average, or from the first step on"
             )
+        self.report_cost(line)
+
+    def report_cost(self, user: str) -> None:
+        """Has each owner get its own gradients from now on, and says once that `user` needs it."""
         if not self._are_used:
             self._report(
-                f"sums the gradients of each turn on its owner, since {line} uses them before they "
+                f"sums the gradients of each turn on its owner, since {user} uses them before they "
                 "are averaged; that costs a reduction in each turn, and a second set of gradients"
             )
         self._are_used = True
+
+
+def warn_of_mixed_reading(line: str) -> None:
+    """Warns once that `line` has not seen the gradients of this rank's own batches."""
+    warn(
+        f"{line} has read gradients before their average. In this one step, they were this rank's "
+        "part of the gradients of all its group's batches; later readings are of its own batches",
+        key=("mixed reading", line),
+    )
 
 
 @contextlib.contextmanager

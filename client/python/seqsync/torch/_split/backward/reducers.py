@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.algorithms.join import Join
 
 from seqsync import _patches
@@ -27,6 +28,16 @@ from seqsync.torch._models.turns import wrappers
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Outputs, leaves_of, nodes_of, stamps_of
 from seqsync.torch._split.turns import holding
+
+# These are linear in the gradients, up to rounding. So they do not mind how the turns have spread
+# a group's gradients over its ranks.
+_LINEAR_HOOKS = (
+    default_hooks.allreduce_hook,
+    default_hooks.bf16_compress_hook,
+    default_hooks.fp16_compress_hook,
+    powerSGD_hook.batched_powerSGD_hook,
+    powerSGD_hook.powerSGD_hook,
+)
 
 
 class Reducer:
@@ -46,6 +57,13 @@ class Reducer:
 
     def check_ranks(self, world_size: int) -> None:
         """Raises unless the wrapper averages over all ranks."""
+
+    def unknown_hook(self) -> str | None:
+        """Names a hook that takes part in the average, and may need each rank's own gradients."""
+        return None
+
+    def note_gradient(self, weight: Tensor) -> None:
+        """Notes that the backward pass of a turn has reached `weight`."""
 
     def before_return(self) -> None:
         """Notes the wrapper's state just before a call in turns returns to the script."""
@@ -89,6 +107,18 @@ class DdpReducer(Reducer):
         self.may_overlap = True  # the average and the last turn; if not, it follows the pass
         self._is_arming = False
         self._stamps: list[tuple[int, int]] = []
+        self._order: dict[int, int] = {}  # in which the weights get their gradients, by id
+
+    def unknown_hook(self) -> str | None:
+        ddp = self._ddp()
+        for hook in compat.communication_hooks(ddp) if ddp else ():
+            if hook not in _LINEAR_HOOKS:
+                return str(hook.__qualname__)
+        return None
+
+    def note_gradient(self, weight: Tensor) -> None:
+        if isinstance(weight, nn.Parameter):
+            self._order.setdefault(id(weight), len(self._order))
 
     def why_unknown(self) -> str | None:
         option = compat.experimental_option_of_ddp(self._ddp())
@@ -181,6 +211,8 @@ class DdpReducer(Reducer):
             return
         if ddp.find_unused_parameters:
             weights = [p for p in weights if p.grad is not None]
+        # DDP forms its buckets in the order of the gradients, and a hook sees whole buckets.
+        weights.sort(key=lambda p: -self._order.get(id(p), 0))
         with torch.enable_grad():
             outputs = Outputs(weights)
             self._average(outputs.loss([p.new_zeros(()).expand(p.shape) for p in weights]))

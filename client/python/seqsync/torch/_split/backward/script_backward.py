@@ -24,14 +24,14 @@ from seqsync.torch._split.backward import gradients
 from seqsync.torch._split.backward.reducers import DdpReducer
 from seqsync.torch._split.calls import watched
 from seqsync.torch._split.calls.watched import WatchedModel
-from seqsync.torch._split.turns import holding
+from seqsync.torch._split.turns import holding, signals
 from seqsync.torch._split.turns.relay import CallInTurns, Wish
 
 
 @functools.cache
 def install() -> None:
     """Patches autograd, the optimizers and DDP's reducer for the rest of the process."""
-    _patches.script_backward(compat.uncompiled(_run, recursive=False))
+    _patches.script_backward(compat.uncompiled(_run_uncompiled, recursive=False))
     _patches.before_optimizer_step(_before_step, after_closure=True)
     _patches.ddp_arming(torch.distributed.Reducer, _takes_over_arming)  # type: ignore[attr-defined]
 
@@ -46,15 +46,34 @@ def _takes_over_arming(native: object) -> bool:
     return any(x.takes_over_arming(native) for x in reducers if isinstance(x, DdpReducer))
 
 
+def _run_uncompiled(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Keeps Dynamo out of this file, but not out of a pass that compiled code has begun."""
+    compiler = compat.set_compiler(None)
+
+    def compiled_engine(*args: Any, **kwargs: Any) -> Any:
+        compat.set_compiler(compiler)
+        try:
+            return engine(*args, **kwargs)
+        finally:
+            compat.set_compiler(None)
+
+    try:
+        return _run(compiled_engine if compiler else engine, *args, **kwargs)
+    finally:
+        compat.set_compiler(compiler)
+
+
 def _run(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Takes the place of the `engine` function behind `backward()` and `torch.autograd.grad`."""
     if phases.is_busy() or phases.is_in_backward() or process.loop_turn:  # it is not the script's
         return engine(*args, **kwargs)
     with phases.script_backward():
-        return _run_for_script(engine, *args, **kwargs)
+        result = _run_for_script(engine, *args, **kwargs)
+    if not phases.of_process(phases.Phase.HOLDING, phases.Phase.RETURNED):
+        signals.deliver()
+    return result
 
 
-@functools.partial(compat.uncompiled, recursive=False)
 def _run_for_script(
     engine: Callable[..., Any],
     roots: Sequence[Any],
@@ -77,10 +96,10 @@ def _run_for_script(
     nodes = gradients.nodes_of(roots)
     leaves = gradients.leaves_of(nodes)
     calls = [call for node in nodes if (call := getattr(node, "call_in_turns", None))]
-    del nodes
     for call in calls:  # a script may leave the backward pass to another thread
         call.state.script_thread = call.model.script_thread = threading.get_ident()
-    models = [x for x in models if _is_trained_here(x, leaves)]
+    models = [x for x in models if _is_trained_here(x, nodes, leaves)]
+    del nodes
     due = [x for x in models if x.reducer.is_due]
     wish = Wish(kwargs["accumulate_grad"], None, creates_graph, retains_graph, set(), {})
     _check(calls, models, inputs, wish)
@@ -104,14 +123,14 @@ def _run_for_script(
 
 def _concerns_turns(models: list[WatchedModel]) -> bool:
     """Returns False if no backward pass can reach a watched call now."""
-    if phases.of_process(*phases.AWAITING_BACKWARD):
+    if phases.of_process(*phases.AWAITING_BACKWARD, *phases.BUSY):
         return True
     return any(x.reducer.is_due or x.others_are_in_backward for x in models)
 
 
-def _is_trained_here(model: WatchedModel, leaves: dict[Node, Tensor]) -> bool:
-    """Returns False if another thread trains `model`, and this pass does not reach its weights."""
-    if model.script_thread == threading.get_ident():
+def _is_trained_here(model: WatchedModel, nodes: set[Node], leaves: dict[Node, Tensor]) -> bool:
+    """Returns False if another thread trains `model`, and this pass does not reach it."""
+    if model.script_thread == threading.get_ident() or model.is_in_graph(nodes):
         return True
     return not model.weight_ids().isdisjoint(map(id, leaves.values()))
 
@@ -130,7 +149,7 @@ def _check(
         if model.others_are_in_backward and not any(call.model is model for call in calls):
             model.others_are_in_backward = False
             error = model.explained(UnsupportedError("this rank has skipped a batch", "INVALID"))
-            model.runtime.jobs.abort(error)
+            model.abort(error)
             raise error
 
 
@@ -204,6 +223,8 @@ def _finish(calls: list[CallInTurns], models: list[WatchedModel], due: list[Watc
 def _before_step(optimizer: Any) -> None:
     groups = getattr(optimizer, "param_groups", ())
     for model in watched.models() if not phases.is_busy() else ():
+        if model.script_thread == threading.get_ident():
+            model.check_no_lost_batch()
         model.local_gradients.before_step(id(p) for group in groups for p in group["params"])
 
 

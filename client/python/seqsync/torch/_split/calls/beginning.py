@@ -28,7 +28,8 @@ from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.limits import Fit, Limits
 from seqsync.torch._split.short.planner import TurnPlan, cost_of_turn
 from seqsync.torch._split.short.tokens import Sizes, sizes_of
-from seqsync.torch._split.turns import holding, request
+from seqsync.torch._split.turns import holding, request, signals
+from seqsync.torch._split.turns.failures import Retry
 from seqsync.torch._split.turns.relay import CallInTurns
 
 CHECKPOINTED = "it is checkpointed as a whole; checkpoint its layers"
@@ -86,7 +87,9 @@ def begin(
     if model.reducer.has_joined_ranks:
         model.warn_of_whole("some ranks have run out of batches, and wait in DDP's join")
         return None
-    holding.release("another call", of_any_thread=True)
+    holding.release("another call")
+    signals.deliver()  # those of an earlier call, which has had no backward pass
+    model.check_no_lost_batch()
     model.line = source_line()
     model.local_gradients.check()
     state.move_to(Phase.AGREEING)
@@ -207,10 +210,12 @@ def _agree(
         fit.defers_logits,
         *cost,
     )
+    signals.postpone()  # all ranks are here at the same time
     offers = list(map(_Offer.of, rows))
     if not _are_worth_turns(model, offers):
         return None
-    plan = _plan(model, module, offers)
+    retry, model.retry = model.retry, None
+    plan = retry.plan if retry else _plan(model, module, offers)
     if not plan.owners:
         runtime.jobs.commit()  # the step of a call without a backward pass would time out
         return plan
@@ -221,13 +226,26 @@ def _agree(
     saved.needs_padding = not (step and step.reads_only_loss)
     saved.limits = limits
     saved.position = position
-    saved.runs_whole = runtime.group.rank in plan.whole
+    return _in_turns(state, model, saved, plan, offers, retry)
+
+
+def _in_turns(
+    state: CallState,
+    model: WatchedModel,
+    saved: request.Request,
+    plan: TurnPlan,
+    offers: Sequence[_Offer],
+    retry: Retry | None,
+) -> CallInTurns:
+    """Chooses between a relay and a replay, and returns the call that is ready to run."""
+    saved.runs_whole = model.runtime.group.rank in plan.whole
     for p in saved.trainable():
         model.add_weight(p)
-    is_relayed = has_gradients and not any(x.expects_wait for x in offers)
+    is_relayed = saved.has_gradients and not retry and not any(x.expects_wait for x in offers)
     state.move_to(Phase.RELAY if is_relayed else Phase.REPLAY)
     sums_on_owner = any(x.needs_own_gradients for x in offers)
-    return CallInTurns(state, model, saved, plan, model.next_number(), sums_on_owner)
+    number = retry.number if retry else model.next_number()
+    return CallInTurns(state, model, saved, plan, number, sums_on_owner)
 
 
 def _are_worth_turns(model: WatchedModel, offers: Sequence[_Offer]) -> bool:
@@ -304,5 +322,5 @@ def _plan(model: WatchedModel, module: nn.Module, offers: Sequence[_Offer]) -> T
     # A rank that has had its turn may have to go along, with the shortest call.
     if whole and in_group[rank if rank in whole else whole[-1]].defers_logits:
         heads = model.limits(module, torch.is_grad_enabled()).heads_in(module)
-        return TurnPlan(owners, whole, heads)
-    return TurnPlan(owners, whole, ())
+        return TurnPlan(owners, whole, heads, lengths)
+    return TurnPlan(owners, whole, (), lengths)

@@ -22,6 +22,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from seqsync.errors import Error
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models import adapter, wrap
@@ -46,7 +47,8 @@ from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short import head
 from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.state.reach import Reach
-from seqsync.torch._split.turns import holding
+from seqsync.torch._split.turns import holding, signals
+from seqsync.torch._split.turns.failures import OtherBatchFailed
 from seqsync.torch._split.turns.relay import NeedsAllBatches
 
 
@@ -124,13 +126,16 @@ def enter_ddp(ddp: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     reducer = model.reducer
     if not (isinstance(reducer, reducers.DdpReducer) and model.is_on()) or reducer.why_unknown():
         return (yield args, kwargs)
+    model.check_no_lost_batch()
     if phases.of_process(Phase.HOLDING):  # DDP's own collectives would come with its lock taken
-        holding.release("another call", of_any_thread=True)
+        holding.release("another call")
     if _thread.step and _thread.step.main is model and reducer.broadcasts_buffers():
         meet_before_buffers(model)
     model.script_thread = threading.get_ident()
     with reducer.unarmed(), phases.new_call(model, Phase.IN_DDP):
-        return (yield args, kwargs)
+        result = yield args, kwargs
+    model.mark_graph(result)
+    return result
 
 
 def enter_call(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
@@ -203,7 +208,22 @@ def _route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wra
             result = yield from _run_whole(state, args, kwargs)
             _watch_for_training(model, kind, doubt, result)
             return result
-        return (yield from _run_together(state, called, method, args, kwargs))
+        awaits_backward = False
+        try:
+            result = yield from _run_together(state, called, method, args, kwargs)
+            awaits_backward = torch.is_grad_enabled()
+            return result
+        finally:
+            _end_postponement(state, awaits_backward)
+
+
+def _end_postponement(state: CallState, awaits_backward: bool) -> None:
+    """Runs the postponed signal handlers as a call returns, unless a backward pass is to come."""
+    if awaits_backward:
+        signals.await_backward()
+    else:
+        state.move_to(Phase.ENDED)
+        signals.deliver()
 
 
 def _run_together(
@@ -228,6 +248,14 @@ def _run_together(
         obstacle = model.obstacles[module] = str(found)
     except ObstacleError as found:
         obstacle = str(found)
+    except OtherBatchFailed as found:
+        try:
+            return (yield from _run_together(state, called, method, args, kwargs))
+        except Error as error:
+            if error.code != "WORKER_LOST":
+                raise
+            # The other rank has dropped its model, to begin again with smaller batches.
+            raise torch.cuda.OutOfMemoryError(*found.args) from error
     else:
         _count(model, module, call.plan)
         return result
@@ -300,8 +328,8 @@ def _doubt(
         doubt = None if is_training else "it is in eval mode"
     else:
         doubt = "it has no trainable weight"
-    # Another thread may make such calls too, to evaluate while this one trains.
-    return (module, doubt, threading.get_ident()), doubt
+    # A background thread may make such calls too, to evaluate while the main one trains.
+    return (module, doubt, threading.current_thread() is threading.main_thread()), doubt
 
 
 def _watch_for_training(model: WatchedModel, kind: object, doubt: str, result: object) -> None:

@@ -7,7 +7,7 @@ import functools
 import itertools
 import threading
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Protocol, TypeVar
 
 from torch import Tensor, nn
@@ -18,16 +18,18 @@ from seqsync.torch._core.averaging import experts, owners
 from seqsync.torch._core.consistency import replicas
 from seqsync.torch._core.consistency.handshakes import Intent
 from seqsync.torch._core.runtime import Runtime
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.turns.adapter import TurnAdapter, adapters_for
-from seqsync.torch._split.backward.local_gradients import LocalGradients
+from seqsync.torch._split.backward.local_gradients import LocalGradients, warn_of_mixed_reading
 from seqsync.torch._split.backward.reducers import Reducer
 from seqsync.torch._split.short.awaiting import AwaitingCalls
 from seqsync.torch._split.short.limits import Limits
 from seqsync.torch._split.short.planner import Planner
-from seqsync.torch._split.turns import holding
+from seqsync.torch._split.turns import failures, holding, threads
 from seqsync.torch._split.turns.hold_times import HoldTimes
+from seqsync.torch._split.turns.operands import Arithmetic
 
 T = TypeVar("T")
 
@@ -94,12 +96,14 @@ class WatchedModel:
 
     def __init__(self, module: nn.Module, run: VariableState) -> None:
         self.module = module
+        self.wrappers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self.run = run
         self.reducer = Reducer()
         self.adapter: TurnAdapter | None = None
         self.line = ""  # of the latest call in the script
         self.script_thread: int | None = None  # which trains it; see phases.py
         self.planned_calls = 0
+        self.arithmetic = Arithmetic()
         self.has_repeated = False  # a forward pass
         self.has_tensor_hooks = False  # as a split call has shown
         self.obstacles: dict[nn.Module, str] = {}  # that a call of the module has shown
@@ -108,6 +112,9 @@ class WatchedModel:
         self.local_gradients = LocalGradients(self.weights, run.report)
         self.awaiting = AwaitingCalls()  # that have run whole
         self.others_are_in_backward = False  # and wait for that of this rank
+        self.lost_batch: failures.LostBatch | None = None
+        self.retry: failures.Retry | None = None
+        self._reads_early = False  # the script has read gradients between a call and `backward()`
         self._other_weights = WeakIdKeyDictionary()  # that its turns have trained
         self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients
         self._planners: dict[bool, Planner] = {}  # by `_in_step`
@@ -166,6 +173,7 @@ class WatchedModel:
         self.reducer.check_ranks(adapter.context.runtime.everyone.size)
         adapter.is_watched = True
         self.adapter = adapter
+        self.runtime.jobs.has_independent_groups = True
         self.holds = HoldTimes(self.runtime.device)
         holding.install()
 
@@ -178,6 +186,8 @@ class WatchedModel:
             self._start()
         assert self.adapter
         self.script_thread = threading.get_ident()
+        if self.retry and not self.retry.is_due():
+            self.retry = None
         vars(self).pop("gathers", None)
         self.adapter.is_in_zero |= self.reducer.communicates
         was_in_step, self._in_step = self._in_step, self.communicates
@@ -191,6 +201,45 @@ class WatchedModel:
     def warn_of_first_call(self, reason: str) -> None:
         name = type(self.module).__name__
         self.warn_of_whole(f"{name} ran unsplit at first, since {reason}; later calls are split")
+
+    def mark_graph(self, result: object) -> None:
+        """Marks the nodes of a call's `result`, whose backward pass may come on another thread."""
+        with compat.without_subclasses():
+            nodes: list[Any] = [x.grad_fn for x in tensors_of([result]).values()]
+        for node in filter(None, nodes):
+            node.metadata[MARK, id(self)] = True
+
+    def is_in_graph(self, nodes: Iterable[Any]) -> bool:
+        """Returns whether `mark_graph` has marked one of these nodes."""
+        return any((MARK, id(self)) in node.metadata for node in nodes)
+
+    # Failures
+
+    def abort(self, error: BaseException) -> None:
+        """Ends the jobs of all ranks that would otherwise wait for this one."""
+        jobs = self.runtime.jobs
+        jobs.abort(error)
+        if jobs.world and self._in_step:
+            jobs.world.abort(error)
+
+    def recover(self, error: BaseException) -> bool:
+        """Opens a new job after a forward pass has run out of memory. Collective.
+
+        It returns False, without communication, if the ranks cannot go on together.
+        """
+        assert self.adapter
+        if not self.runtime.jobs.current.has_failed_on_all_ranks:
+            return False
+        failures.free_activations(error)
+        self.runtime.revive()
+        self.adapter.reads.expects_absence = True  # of the owner, at the next call
+        return True
+
+    def check_no_lost_batch(self) -> None:
+        """Raises if the script trains on, although another rank's failure has cost it a batch."""
+        lost, self.lost_batch = self.lost_batch, None
+        if lost:
+            lost.check()
 
     # Weights
 
@@ -213,6 +262,9 @@ class WatchedModel:
 
     def needs_own_gradients(self) -> bool:
         """Returns whether the script may use the next call's gradients before their average."""
+        if hook := self.reducer.unknown_hook():
+            self.local_gradients.report_cost(f"the communication hook {hook}")
+            return True
         is_averaged = self.communicates or self.reducer.will_average()
         return self.local_gradients.must_be_own and not is_averaged
 
@@ -238,6 +290,9 @@ class WatchedModel:
         if self.holds.are_slow():
             self._report_replay(f"the code after the call at {self.line} outlasts a forward pass")
             return True
+        # In a relay, a rank computes gradients inside its call, and forward passes after it.
+        if self._reads_early or threads.has_flop_counter():
+            return True
         # The backward pass of such a call would need all ranks, and gives no notice in time.
         is_awaited = any(x.awaiting and x.communicates for x in models())
         return self._has_waited or self._had_waited or is_awaited
@@ -246,6 +301,11 @@ class WatchedModel:
         """Notes that the script has needed the other ranks before its backward pass ended."""
         self._has_waited = True
         self._report_replay(f"{cause} comes between its call and the end of backward()")
+
+    def note_early_read(self, line: str) -> None:
+        """Has all later calls replayed, since `line` has seen the gradients of an earlier turn."""
+        self._reads_early = True
+        warn_of_mixed_reading(line)
 
     def end_step(self) -> None:
         """Forgets the waits of the step before this one, so that a relay is tried again."""
@@ -268,7 +328,8 @@ class WatchedModel:
 
     def have_all_come(self) -> bool:
         """Returns False if others have gone on to a collective or to their backward pass."""
-        if self._in_step:  # it cannot be alone
+        assert self.adapter
+        if self._in_step and not self.adapter.reads.expects_absence:  # it cannot be alone
             return True
         begun = compat.collectives_begun()
         if self._alone_since == begun:
@@ -276,7 +337,9 @@ class WatchedModel:
         intents = self._intents_of_all(Intent.CALL)
         self._alone_since = begun if Intent.AWAY in intents else None
         self.others_are_in_backward = Intent.CONTINUE in intents
-        return not intents & {Intent.AWAY, Intent.CONTINUE}
+        is_alone = bool(intents & {Intent.AWAY, Intent.CONTINUE})
+        self.adapter.reads.expects_absence &= is_alone
+        return not is_alone
 
     def meet_for_backward(self, number: int) -> None:
         """Waits until all ranks have begun the backward pass of the call `number`. Collective.
@@ -315,7 +378,7 @@ class WatchedModel:
         padded = *values, *[0] * (_MEETING_VALUES - len(values))
         try:
             runtime.revive()
-            ranks = runtime.everyone if self._in_step else runtime.group
+            ranks = runtime.everyone if self._in_step and not self.retry else runtime.group
             return ranks.numbers(reason, number, self._calls, *padded)
         except Error as error:
             raise self.explained(error) from None

@@ -22,9 +22,10 @@ from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import reducers, script_backward
-from seqsync.torch._split.calls import entry
+from seqsync.torch._split.calls import cuda_graphs, dropped, entry, pickling
 from seqsync.torch._split.calls.watched import MARK, VariableState, WatchedModel
 from seqsync.torch._split.phases import Phase
+from seqsync.torch._split.turns import flop_counter
 
 
 def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None:
@@ -41,6 +42,10 @@ def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None
     known = vars(module).get(MARK)
     model: WatchedModel = known if known and known.module is module else WatchedModel(module, run)
     script_backward.install()
+    pickling.install()
+    dropped.install()
+    cuda_graphs.install()
+    flop_counter.install()
     _add_entry(module, model)
     wrap.wrap(module, entry.enter_forward)
     for backbone in _backbones(module):
@@ -79,6 +84,7 @@ def watch_sharded(module: nn.Module, run: VariableState) -> None:
 
 def _watch_wrapper(layer: nn.Module, model: WatchedModel) -> None:
     """Wraps the call of DDP or of DeepSpeed's engine, and gives `model` the matching reducer."""
+    model.wrappers.add(layer)
     if isinstance(layer, DistributedDataParallel):
         model.reducer = reducers.DdpReducer(layer)
         vars(layer)[MARK] = model

@@ -3,23 +3,49 @@
     y, features = model(x)              # y is computed from the features
     features.register_hook(scale)       # should also see the gradient that comes from y
 
-That part of the gradient stays inside the turn, so the script's graph does not have it.
+That part of the gradient stays inside the turn, so the script's graph does not have it. For
+`retain_grad()`, the turn hands the whole gradient over afterwards. A hook could change it, and so
+is refused.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded.rules.gradients import gradient_tap
+from seqsync.torch._sharded.tensor import Sharded
 from seqsync.torch._split.backward import gradients
+from seqsync.torch._transport.group import Group
 
 # Their hooks only start work before the backward pass, whatever the gradient is.
 _FRAMEWORKS = "torch.", "seqsync.", "deepspeed.", "colossalai.", "lightning.", "lightning_fabric."
+
+
+# It takes a function, and calls that with an output's gradient in the turn's backward pass.
+GradientTap = Callable[[Callable[[Tensor], None]], object]
+
+
+def tap_of(group: Group, x: Tensor) -> GradientTap:
+    """Returns the tap for an output of a turn. It keeps the graph of `x`, but not its values."""
+    if type(x) is Sharded:
+        return gradient_tap(x)
+    node: Any = x.grad_fn
+    output_nr = x.output_nr
+
+    def tap(receiver: Callable[[Tensor], None]) -> object:
+        def hook(grads: Sequence[Tensor | None]) -> None:
+            if (grad := grads[output_nr]) is not None:
+                receiver(group.mean(grad))
+
+        return node.register_prehook(hook)
+
+    return tap
 
 
 def find_inner(tensors: Sequence[Tensor]) -> list[bool]:
@@ -39,21 +65,40 @@ class _Output(NamedTuple):
 
 
 class InnerOutputs:
-    """Watches the outputs on which others depend, in the form in which the script has them."""
+    """Watches the outputs on which others depend, in the form in which the script has them.
 
-    def __init__(self, tensors: Sequence[Tensor] = ()) -> None:
-        self._outputs = []
-        for x in tensors:
+    Args:
+        tensors: Those outputs, by their position among the results.
+        with_tap: The positions of those whose gradient the turn can hand over. Logits have none.
+    """
+
+    def __init__(
+        self, tensors: Mapping[int, Tensor] | None = None, with_tap: Collection[int] = ()
+    ) -> None:
+        self._outputs: dict[int, _Output] = {}
+        self._with_tap = with_tap
+        self._earlier: dict[int, Tensor | None] = {}  # retained gradients, before the running pass
+        for position, x in (tensors or {}).items():
             # Deferred logits would take this hook for one that needs their whole gradient.
             with compat.without_subclasses(), x.register_hook(lambda _: None) as handle:
-                self._outputs.append(_Output(weakref.ref(x), handle.hooks_dict_ref()))
+                self._outputs[position] = _Output(weakref.ref(x), handle.hooks_dict_ref())
+
+    def retained(self) -> list[int]:
+        """Returns the positions of the outputs that retain their gradient in the running pass."""
+        return list(self._earlier)
+
+    def set_gradient(self, position: int, grad: Tensor) -> None:
+        """Replaces the part that the script's graph has given to an output by the whole `grad`."""
+        earlier = self._earlier[position]
+        if (x := self._outputs[position].tensor()) is not None:
+            x.grad = grad if earlier is None else earlier + grad
 
     def check(self, inputs: Sequence[object], call_line: str) -> None:
-        """Raises if the coming backward pass needs the gradient of such an output.
+        """Raises if the coming backward pass needs such a gradient, other than to retain it.
 
         `inputs` are the tensors whose gradients the script has asked for.
         """
-        for reference, hooks in self._outputs:
+        for position, (reference, hooks) in self._outputs.items():
             x = reference()
             uses = [
                 f"the hook {getattr(hook, '__qualname__', hook)}"
@@ -62,7 +107,9 @@ class InnerOutputs:
                     _FRAMEWORKS
                 )
             ]
-            if x is not None and x.retains_grad:
+            if x is not None and x.retains_grad and position in self._with_tap:
+                self._earlier[position] = x.grad
+            elif x is not None and x.retains_grad:
                 uses.append("retain_grad()")
             if x is not None and any(x is each for each in inputs):
                 uses.append("the backward pass")

@@ -23,7 +23,7 @@ from seqsync.torch._sharded.call import agreed, source_line
 from seqsync.torch._sharded.logits.head_chunks import Transform
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split, whole_on_rank
 from seqsync.torch._split.outputs import logits
-from seqsync.torch._split.outputs.inner_outputs import InnerOutputs, find_inner
+from seqsync.torch._split.outputs.inner_outputs import GradientTap, InnerOutputs, find_inner, tap_of
 from seqsync.torch._split.outputs.logits.tensor import LARGE_BYTES
 from seqsync.torch._transport.group import Group
 
@@ -103,7 +103,13 @@ class Results:
                     self.tensors.append(whole_on_rank(x, owner))
                 else:
                     self.tensors.append(full_tensor(x))
-        self._are_inner = find_inner(sources)
+            self._are_inner = find_inner(sources)
+            others = [(i, x) for i, x in enumerate(packed.tensors) if not self._heads[i]]
+            self._retaining = [i for i, x in others if x.retains_grad]  # as the model has asked
+            self.taps: dict[int, GradientTap] = {
+                i: tap_of(group, x) for i, x in others if self._are_inner[i]
+            }
+        self._with_tap = set(self.taps)
         self.inner = InnerOutputs()  # among those that `unpack` has returned
 
     def unpack(self, tensors: Sequence[Tensor]) -> tuple[Any, Edits, dict[int, Tensor]]:
@@ -116,8 +122,10 @@ class Results:
                 restored.append(logits.defer(steps, list(itertools.islice(remaining, count))))
             else:
                 restored.append(next(remaining))
-        inner = itertools.compress(restored, self._are_inner)
-        self.inner = InnerOutputs([x for x in inner if x.requires_grad])
+        for position in self._retaining:
+            restored[position].retain_grad()
+        inner = itertools.compress(enumerate(restored), self._are_inner)
+        self.inner = InnerOutputs({i: x for i, x in inner if x.requires_grad}, self._with_tap)
         value, edits, written = self._packed.unpack(restored)
         return value, self._other_edits | edits, written
 

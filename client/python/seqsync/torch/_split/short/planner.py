@@ -24,6 +24,7 @@ class TurnPlan(NamedTuple):
     owners: Sequence[int]  # of the calls that get a turn
     whole: Sequence[int]
     heads: Sequence[nn.Linear]  # whose logits this rank defers in a whole call
+    sizes: Sequence[tuple[int, int]]  # the FLOPs and the bytes of each rank's call
 
 
 def cost_of_turn(transformer: AssumedTransformer, tokens: float, samples: int, size: int) -> Cost:

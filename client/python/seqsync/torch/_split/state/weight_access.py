@@ -15,7 +15,7 @@ import functools
 import sys
 import threading
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from torch import Tensor, nn
 
@@ -28,6 +28,10 @@ from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split import phases
 from seqsync.torch._split.turns import holding
 
+# The methods with which scripts keep a weight in its range under `no_grad`.
+_CLAMPS = "clamp_", "clamp_min_", "clamp_max_", "clip_", "copy_", "renorm_"
+_KEPT_BYTES = 1 << 28  # of the weights that a script may change between a call and its replay
+
 
 def watch(weights: Iterable[Tensor]) -> None:
     """Patches `.data` and `.grad` of the classes of these weights, once for each class."""
@@ -37,8 +41,10 @@ def watch(weights: Iterable[Tensor]) -> None:
 
 @functools.cache
 def _watch_class(kind: type) -> None:
-    _patches.weight_attribute(kind, "data", _on_data)
-    _patches.weight_attribute(kind, "grad", _on_grad)
+    _patches.weight_attribute(kind, "data", _on_data, compat.outside_graphs)
+    _patches.weight_attribute(kind, "grad", _on_grad, compat.outside_graphs)
+    if kind is nn.Parameter:
+        _patches.weight_methods(_CLAMPS, _on_write, compat.outside_graphs)
 
 
 def _is_from_script(trusts_frameworks: bool = True) -> bool:
@@ -46,11 +52,12 @@ def _is_from_script(trusts_frameworks: bool = True) -> bool:
 
     DDP, FSDP2 and ZeRO use `.data` and `.grad` to move tensors, and nothing but their module tells
     those uses from the script's. A use that is wrongly taken for the script's costs a replay. If a
-    framework changes a value, PyTorch's count of writes shows that, or else operands.py notices
-    that the ranks or a repeat compute other numbers.
+    framework changes a weight, operands.py notices that a repeat computes other numbers. If it
+    changes a gradient, PyTorch's count of writes shows that (`stamps_of` in gradients.py).
     """
     frame = sys._getframe()
-    while frame.f_back and frame.f_globals.get("__name__") in (__name__, _patches.__name__):
+    passing = __name__, _patches.__name__, compat.__name__
+    while frame.f_back and frame.f_globals.get("__name__") in passing:
         frame = frame.f_back
     module_name = str(frame.f_globals.get("__name__"))
     if trusts_frameworks and module_name.startswith(collectives.OF_FRAMEWORKS):
@@ -62,37 +69,66 @@ def _is_from_script(trusts_frameworks: bool = True) -> bool:
 
 
 class GradientUse:
-    """Records the `line` that first uses `.grad` of one of these weights, from now on."""
+    """Records the `line` that first uses `.grad` of one of these weights, from now on.
 
-    def __init__(self, weights: Iterable[Tensor]) -> None:
+    Args:
+        weights: The watched weights.
+        are_mixed: Whether their gradients have parts of other ranks' batches. Only then does it
+            matter whether the line changes them, which takes two passes over them to find out.
+    """
+
+    def __init__(self, weights: Sequence[Tensor], are_mixed: bool) -> None:
         self.ids = set(map(id, weights))
         self.line: str | None = None
-        _unused_gradients.add(self)
+        self._mixed = weights if are_mixed else ()
+        self._digests: dict[str, int] | None = None  # before that line
+        self._thread = threading.get_ident()
+        _unused_gradients[id(self)] = self
+
+    def note(self, is_assigned: bool) -> None:
+        """Records the running line, unless it is a logger's that reads at any time."""
+        if self._mixed and not is_assigned and self._thread != threading.get_ident():
+            return
+        self.line = source_line()
+        _unused_gradients.pop(id(self), None)
+        self._digests = self._present_digests() if self._mixed else None
+
+    def has_only_read(self) -> bool:
+        """Returns whether the script has used mixed gradients, and has left their values alone."""
+        return self._digests is not None and self._digests == self._present_digests()
+
+    def _present_digests(self) -> dict[str, int]:
+        grads = {str(i): p.grad for i, p in enumerate(self._mixed) if p.grad is not None}
+        return differences.digests(differences.parts_by_name(grads), in_full=grads)
 
 
-_unused_gradients: weakref.WeakSet[GradientUse] = weakref.WeakSet()
+_unused_gradients: weakref.WeakValueDictionary[int, GradientUse] = weakref.WeakValueDictionary()
 
 
 def _on_grad(p: Tensor, _: object, is_assigned: bool) -> None:
     if not _unused_gradients or compat.in_backward() or phases.of_process(*phases.BUSY):
         return
-    for use in list(_unused_gradients):
-        if id(p) in use.ids and _is_from_script(trusts_frameworks=not is_assigned):
-            use.line = source_line()
-            _unused_gradients.discard(use)
+    for reference in _unused_gradients.valuerefs():
+        use = reference()
+        if use and id(p) in use.ids and _is_from_script(trusts_frameworks=not is_assigned):
+            use.note(is_assigned)
 
 
 # Values, between a call and its later passes
 
 
 class WeightsAtCall:
-    """Tells whether the weights, by name, still have the values that a call has had."""
+    """Gives a repeated forward pass the values that the weights, by name, had at the call.
+
+    A backward pass gets their present values, as in the plain run.
+    """
 
     def __init__(self, weights: Mapping[str, Tensor]) -> None:
         self._weights = weights
         self._names = {id(p): name for name, p in weights.items()}
         self._writes: dict[str, int] = {}
-        self._digests: dict[str, int] = {}  # before a use of `.data`
+        self._digests: dict[str, int] = {}  # before a line that may write
+        self._copies: dict[str, Tensor] = {}  # likewise, in host memory, up to `_KEPT_BYTES`
         self._uses: dict[tuple[str, str], Tensor | None] = {}  # what each line has got of it
 
     def keep_only(self, used: set[int]) -> set[int]:
@@ -123,28 +159,50 @@ class WeightsAtCall:
         has_written = True if is_assigned else _has_written.get(line)
         if has_written is not False:
             if name not in self._digests:
-                self._digests[name] = _digest(p)
+                self._save(name, p)
             holding.release("a write to a weight" if has_written else None)
         # Last, since the passes of a release would take the line for one that only reads.
         self._uses[name, line] = None if is_assigned else data
 
-    def check(self, call_line: str) -> None:
-        """Raises if the script has changed a weight that the coming pass needs."""
-        lines = {}
+    def _save(self, name: str, p: Tensor) -> None:
+        if compat.write_count(p) != self._writes.get(name):  # it has been changed without notice
+            return
+        self._digests[name] = _digest(p)
+        room = _KEPT_BYTES - sum(x.nbytes for x in self._copies.values())
+        if type(p) is nn.Parameter and p.nbytes <= room:
+            self._copies[name] = p.detach().to("cpu", copy=True)
+
+    @contextlib.contextmanager
+    def restored(self, call_line: str) -> Iterator[None]:
+        """Undoes the script's changes for the duration of the block, or raises if it cannot."""
+        with contextlib.ExitStack() as stack:
+            for name, place in self._changed().items():
+                data = self._weights[name].data
+                earlier = self._copies.get(name)
+                if earlier is None or (earlier.shape, earlier.dtype) != (data.shape, data.dtype):
+                    raise UnsupportedError(
+                        f"the script has changed the weight {name}{place}, after the call at "
+                        f"{call_line}, and a turn of that call still needs it; change it before "
+                        "the call or after backward()"
+                    )
+                stack.callback(data.copy_, data.to("cpu", copy=True))
+                data.copy_(earlier)
+            yield
+
+    def _changed(self) -> dict[str, str]:
+        """Returns the names of the weights with other values, each with " at LINE" if known."""
+        counts = self._writes.items()
+        places = {name: "" for name, n in counts if compat.write_count(self._weights[name]) != n}
         for (name, line), data in self._uses.items():
             is_written = data is None or compat.write_count(data) > 0
             _has_written[line] = is_written or _has_written.get(line, False)
             if is_written:
-                lines[name] = f" at {line}"
-        for name, writes in self._writes.items():
-            p = self._weights[name]
-            is_undone = name not in lines or _digest(p) == self._digests.get(name)
-            if compat.write_count(p) != writes or not is_undone:
-                raise UnsupportedError(
-                    f"the script has changed the weight {name}{lines.get(name, '')}, after the "
-                    f"call at {call_line}, and a turn of that call still needs it; change it "
-                    "before the call or after backward()"
-                )
+                places[name] = f" at {line}"
+        return {
+            name: place
+            for name, place in places.items()
+            if _digest(self._weights[name]) != self._digests.get(name)
+        }
 
 
 _has_written: dict[str, bool] = {}  # by a line that uses `.data`; an average only reads it
@@ -205,7 +263,16 @@ def _on_data(p: Tensor, data: Tensor, is_assigned: bool) -> None:
         writes = _thread.passes[-1]
         if id(p) in writes.followed and _is_from_script():
             writes.note(p, data, is_assigned)
-    elif _thread.waiting_weights and not (phases.is_busy() or compat.in_backward()):
+    else:
+        _before_use(p, data, is_assigned)
+
+
+def _on_write(p: Tensor) -> None:
+    _before_use(p, p, is_assigned=True)
+
+
+def _before_use(p: Tensor, data: Tensor, is_assigned: bool) -> None:
+    if _thread.waiting_weights and not (phases.is_busy() or compat.in_backward()):
         if _is_from_script():
             for each in list(_thread.waiting_weights):
                 each.note_use(p, data, is_assigned)

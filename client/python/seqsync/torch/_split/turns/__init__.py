@@ -9,6 +9,11 @@ Read the first three files first:
     holding.py          notices that the script needs the other ranks before `backward()`
     hold_times.py       notices that the script takes long before `backward()`
     operands.py         checks that all ranks have computed with the same values
+    new_memory.py       keeps memory that is never read from failing that check
+    failures.py         decides who raises if a turn runs out of memory
+    signals.py          postpones signal handlers until all ranks can run them
+    other_draws.py      keeps this rank's random streams for its other threads
     threads.py          runs the later turns on a thread of their own
+    flop_counter.py     lets one rank alone count its FLOPs
     heap.py             on CPUs, frees the memory that the heap of a thread keeps
 """

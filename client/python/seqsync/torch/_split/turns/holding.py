@@ -10,6 +10,10 @@ from __future__ import annotations
 
 import atexit
 import functools
+from collections.abc import Callable
+from typing import Any
+
+import torch
 
 from seqsync import _patches
 from seqsync.errors import UnsupportedError
@@ -27,40 +31,56 @@ def install() -> None:
     _patches.before_optimizer_step(_before_step)
     _patches.group_functions(lambda: release("a change of the process groups"))
     # This runs before the jobs close, since their exit handler is older.
-    atexit.register(release, of_any_thread=True)
+    atexit.register(release)
+    _patches.handed_work(phases.as_part_of_pass)
     collectives.watch(_before_collective)
 
 
-def release(cause: str | None = None, of_any_thread: bool = False) -> None:
+def release(cause: str | None = None, is_due: Callable[[CallState], bool] = bool) -> None:
     """Lets the other ranks return from the calls that await their backward pass.
 
     Args:
         cause: Says what needs those ranks, for the log.
-        of_any_thread: Whether this thread goes on with the training, whichever has made the calls.
-            Otherwise it releases only its own. See Note [Threads of a call] in phases.py.
+        is_due: Selects the calls, if a background thread may have run the line for its own
+            purpose. See Note [Threads of a call] in phases.py.
     """
     if phases.is_busy():
         return
-    for call in phases.of_process(Phase.HOLDING, Phase.RETURNED):
-        if of_any_thread or call.is_on_script_thread():
-            place = "in the backward pass" if compat.in_backward() else f"at {source_line()}"
-            call.release(cause and f"{cause} {place}")
+    for call in filter(is_due, phases.of_process(Phase.HOLDING, Phase.RETURNED)):
+        place = "in the backward pass" if compat.in_backward() else f"at {source_line()}"
+        call.release(cause and f"{cause} {place}")
 
 
-def _before_step(optimizer: object) -> None:
+def _before_step(optimizer: Any) -> None:
     if phases.of_thread(*phases.PASSES):
         raise UnsupportedError(
             f"{type(optimizer).__name__} steps inside the backward pass, which runs once for each "
             "batch of a group; step it after backward()"
         )
-    release("an optimizer step")
+
+    def is_due(call: CallState) -> bool:
+        stepped = (id(p) for group in optimizer.param_groups for p in group["params"])
+        return call.is_on_script_thread() or not call.model.weight_ids().isdisjoint(stepped)
+
+    release("an optimizer step", is_due)
 
 
-def _before_collective() -> None:
+def _note_thread_of(arguments: tuple[object, ...]) -> None:
+    """Keeps a background checkpoint from looking like a script that has gone on to a collective."""
+    name = None if phases.is_busy() else compat.name_of_group(arguments)
+    if name is not None and compat.is_background_group.get(name, True):
+        is_default = name == torch.distributed.group.WORLD.group_name  # type: ignore[union-attr]
+        compat.is_background_group[name] = phases.is_background_thread() and not is_default
+
+
+def _before_collective(arguments: tuple[object, ...]) -> None:
+    _note_thread_of(arguments)
     call = phases.of_thread(Phase.FORWARD)
     if call is None:
-        release("a collective")
-    elif operand_log.active.log is not None and (line := collectives.line_of_script()):
+        release("a collective", CallState.is_on_script_thread)
+        return
+    is_in_model = operand_log.active.log is not None or running.turn is None  # or in its helper
+    if is_in_model and (line := collectives.line_of_script()):
         _note_obstacle(call, f"the collective at {line} needs the batches of all ranks at once")
 
 

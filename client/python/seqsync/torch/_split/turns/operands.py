@@ -5,11 +5,24 @@ same operators to the same numbers and whole tensors, wherever these have come f
 pass must also have done what the first one did.
 
 Unlike a comparison with a whole call, this needs no further pass, and dropout does not disturb it.
+
+Note [Noise of kernels]
+Some kernels give other last bits each time, and a top-k or a comparison can turn such a bit into
+another index. Neither may end a run. So two logs are read in order, up to their first difference:
+
+- If that is in an *operand*, the value has come from outside the call, which is a fault.
+- If it is in the *result* of an operator, as of `item()`, all operands so far were equal, so a
+  kernel has caused it. Later operands may follow from that result, and are not compared.
+
+The outputs are compared in either case, by their distance, since a compiled layer or a custom
+function may read values that no log shows.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import functools
+import itertools
 import zlib
 from typing import NamedTuple
 
@@ -18,35 +31,78 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch._sharded.operand_log import FOLDED, LoggedOperator, OperandLog
+from seqsync.torch._sharded.operand_log import LoggedOperator, OperandLog
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import Download, finish_checksums
 
-# The differences that count as rounding, relative to the norm of a tensor.
-_ROUNDING = {"float32": 1e-4, "tf32": 3e-3, "16 bits": 3e-2}
+# The distances that count as rounding, relative to the norm of a tensor. An output has passed all
+# layers: in 16 bits, two attention kernels move that of a model with 30 layers by about 0.01.
+_OPERAND_LIMITS = {"float32": 1e-4, "tf32": 3e-3, "16 bits": 3e-2}
+_OUTPUT_LIMITS = {"float32": 1e-4, "tf32": 1e-2, "16 bits": 0.15}
+_LIMIT_AFTER_CHOICES = 0.5  # some tokens may have taken other experts or codes
+_LEAST_OUTPUT_NORM = 0.1  # a loss near 0 may be the difference of large terms
 _LARGEST = 1e9  # the minimum of a dtype in a mask must not hide its other values
 _REMEDY = "pass that value to the model as an argument, or keep it in an attribute of a module"
 
 
-class _Values(NamedTuple):
-    """Holds the numbers of one log that the ranks compare."""
+@dataclasses.dataclass
+class Arithmetic:
+    """Remembers how a model's passes compute, since the pass of a short call logs no operators."""
 
-    digest: int  # of all entries
-    sums: np.ndarray  # one for each tensor operand
-    limits: np.ndarray  # how far rounding may move each
+    has_16_bits: bool = False
+    has_choices: bool = False  # an operator turns floats into indices or flags
+    is_compiled: bool = False  # so the log may show neither
+
+    def precision(self, device: torch.device) -> str:
+        """Returns the lowest precision in which the model may compute."""
+        if self.has_16_bits:
+            return "16 bits"
+        if device.type == "cpu":
+            return "float32"
+        return "16 bits" if self.is_compiled else "tf32"
+
+
+class _Entry(NamedTuple):
+    """Holds an entry of the log with its values, in a form that another rank can get."""
+
+    place: str  # for a message
+    text: str  # the operator, with its numbers and shapes
+    checksums: list[int]  # of its tensors of integers and flags
+    floats: list[np.ndarray]  # a summary of each other tensor
+    is_result: bool
+
+    def exact_part(self) -> tuple[str, list[int]]:
+        return self.text, self.checksums
+
+    def is_near(self, other: _Entry, limit: float, least_norm: float = 0) -> bool:
+        """Returns whether both have the same text, and their floats differ by at most `limit`."""
+        if self.text != other.text or len(self.floats) != len(other.floats):
+            return False
+        pairs = zip(self.floats, other.floats, strict=True)
+        return all(_are_near(x, y, limit, least_norm) for x, y in pairs)
+
+
+class _Record(NamedTuple):
+    """Holds the whole log of one pass."""
+
+    operators: list[_Entry]
+    trained_outputs: _Entry
+    other_outputs: _Entry  # such as an accuracy
 
 
 class Operands:
-    """Checks the log of a forward pass that has ended.
+    """Checks the log of a forward pass that has ended. See Note [Noise of kernels].
 
     The log's values travel to the host until the check, so that no rank waits for its GPU.
     """
 
-    def __init__(self, log: OperandLog, device: torch.device) -> None:
+    def __init__(self, log: OperandLog, device: torch.device, arithmetic: Arithmetic) -> None:
         self._log = log
-        has_16_bits = log.has_16_bits or torch.is_autocast_enabled(device.type)
-        precision = "16 bits" if has_16_bits else "float32" if device.type == "cpu" else "tf32"
-        self._rounding = _ROUNDING[precision]
+        arithmetic.has_16_bits |= log.has_16_bits or torch.is_autocast_enabled(device.type)
+        arithmetic.has_choices |= log.has_choices
+        arithmetic.is_compiled |= log.is_compiled
+        self._arithmetic = arithmetic
+        self._precision = arithmetic.precision(device)
         self._on_gpu = [i for i, x in enumerate(log.summaries) if getattr(x, "is_cuda", False)]
         on_gpu = [log.summaries[i] for i in self._on_gpu]
         with torch.autocast(device.type, enabled=False):
@@ -57,69 +113,104 @@ class Operands:
 
         It is collective.
         """
-        changed = self._line_of_difference(first._values, first._log.entries) if first else None
-        by_rank = group.objects((self._values, changed))
-        reference = by_rank[0][0]
-        if any(_first_difference(reference, values) is not None for values, _ in by_rank):
-            entries = group.objects(self._log.entries if group.rank == 0 else None)[0]
-            lines = group.objects(self._line_of_difference(reference, entries))
+        changed = None
+        if first and first._digest != self._digest:
+            changed = self._place_of_fault(first._record)
+        digests, have_changed = zip(*group.numbers(self._digest, bool(changed)), strict=True)
+        if len(set(digests)) > 1:
+            reference = group.objects(self._record if group.rank == 0 else None)[0]
+            if place := _first_of_group(group, self._place_of_fault(reference)):
+                raise UnsupportedError(
+                    f"the ranks give different values to {place}, although they compute the same "
+                    f"batch; {_REMEDY}"
+                )
+        if any(have_changed):
+            place = _first_of_group(group, changed)
             raise UnsupportedError(
-                f"the ranks give different values to {next(filter(None, lines))}, although they "
-                f"compute the same batch; {_REMEDY}"
-            )
-        if line := next((line for _, line in by_rank if line), None):
-            raise UnsupportedError(
-                f"a repeat of the model's call gives other values to {line}, so the call depends "
+                f"a repeat of the model's call gives other values to {place}, so the call depends "
                 f"on something that it or the script changes; {_REMEDY}"
             )
 
+    def _place_of_fault(self, other: _Record) -> str | None:
+        """Names the first operator or output that differs from `other` by more than noise."""
+        return self._faulty_operator(other) or self._faulty_output(other)
+
+    def _faulty_operator(self, other: _Record) -> str | None:
+        has_noise = False  # in an operator on plain tensors, which the log does not show
+        for mine, theirs in itertools.zip_longest(self._record.operators, other.operators):
+            if mine is None or theirs is None:
+                return str((mine or theirs).place)
+            has_same_indices = mine.checksums == theirs.checksums
+            if has_same_indices and mine.is_near(theirs, 0):
+                continue
+            if mine.is_result and theirs.is_result:
+                return None
+            if not mine.is_near(theirs, _OPERAND_LIMITS[self._precision]):
+                return str(mine.place)
+            if not has_same_indices:
+                return None if has_noise else str(mine.place)
+            has_noise = True
+        return None
+
+    def _faulty_output(self, other: _Record) -> str | None:
+        own = self._record
+        steps, other_steps = ([x.exact_part() for x in each.operators] for each in (own, other))
+        has_choices = self._arithmetic.has_choices or steps != other_steps
+        limit = _LIMIT_AFTER_CHOICES if has_choices else _OUTPUT_LIMITS[self._precision]
+        if not own.trained_outputs.is_near(other.trained_outputs, limit, _LEAST_OUTPUT_NORM):
+            return own.trained_outputs.place
+        # The owner's script has the other outputs from the first pass. One flipped choice may
+        # change them by any amount, as it does an accuracy.
+        has_noise = not own.trained_outputs.is_near(other.trained_outputs, 0)
+        if has_choices or has_noise or self._arithmetic.is_compiled:
+            return None
+        mine, theirs = own.other_outputs, other.other_outputs
+        if mine.checksums == theirs.checksums and mine.is_near(theirs, limit, _LEAST_OUTPUT_NORM):
+            return None
+        return mine.place
+
     @functools.cached_property
-    def _values(self) -> _Values:
-        log = self._log
-        summaries = log.summaries
+    def _digest(self) -> int:
+        """Sums up the whole log. It is usually equal on all ranks, and nothing more is sent."""
+        values = self._values
+        checksums = [x if isinstance(x, int) else zlib.crc32(x.tobytes()) for x in values]
+        rows = [(x.name, x.numbers, [checksums[i] for i in x.tensors]) for x in self._log.entries]
+        return zlib.crc32(repr(rows).encode())
+
+    @functools.cached_property
+    def _values(self) -> list[np.ndarray | int]:
+        """Holds the log's summaries on the host. Its first use waits for the GPU."""
+        summaries, self._log.summaries = self._log.summaries, []
         if self._download:
             sizes = [len(summaries[i]) for i in self._on_gpu]
             for i, x in zip(self._on_gpu, self._download.wait().split(sizes), strict=True):
                 summaries[i] = x
         exact = iter(finish_checksums([x for x in summaries if not isinstance(x, Tensor)]))
-        rows = [self._project(x) if isinstance(x, Tensor) else (next(exact), 0) for x in summaries]
-        log.summaries = []
-        used = [rows[i] for entry in log.entries for i in entry.tensors]
-        sums, limits = np.array(used, dtype=np.float64).reshape(-1, 2).T
-        texts = [(entry.name, entry.numbers) for entry in log.entries]
-        return _Values(zlib.crc32(repr(texts).encode()), sums, limits)
+        return [x.double().numpy() if isinstance(x, Tensor) else next(exact) for x in summaries]
 
-    def _project(self, x: Tensor) -> tuple[float, float]:
-        values = np.nan_to_num(x.double().numpy()).clip(-_LARGEST, _LARGEST)
-        norm = float(np.sqrt(values @ values))
-        return float(values @ _direction()[: len(values)]), norm * self._rounding
+    @functools.cached_property
+    def _record(self) -> _Record:
+        *operators, trained_outputs, other_outputs = map(self._with_values, self._log.entries)
+        return _Record(operators, trained_outputs, other_outputs)
 
-    def _line_of_difference(self, other: _Values, entries: list[LoggedOperator]) -> str | None:
-        """Names the first operator that differs from another log, with its values and entries."""
-        position = _first_difference(self._values, other)
-        if position is None:
-            return None
-        for mine, theirs in zip(self._log.entries, entries, strict=False):
-            position -= len(mine.tensors)
-            if position < 0 or repr((mine.name, mine.numbers)) != repr(
-                (theirs.name, theirs.numbers)
-            ):
-                return f"{mine.name} at {mine.file}:{mine.line}"
-        last = max(self._log.entries, entries, key=len)[-1]
-        return f"{last.name} at {last.file}:{last.line}"
+    def _with_values(self, logged: LoggedOperator) -> _Entry:
+        values = [self._values[i] for i in logged.tensors]
+        return _Entry(
+            place=f"{logged.name} at {logged.file}:{logged.line}",
+            text=repr((logged.name, logged.numbers)),
+            checksums=[x for x in values if isinstance(x, int)],
+            floats=[x for x in values if not isinstance(x, int)],
+            is_result=logged.is_result,
+        )
 
 
-def _first_difference(a: _Values, b: _Values) -> int | None:
-    """Returns the position of the first tensor that differs, or their count if only numbers do."""
-    count = min(len(a.sums), len(b.sums))
-    (far,) = np.nonzero(np.abs(a.sums[:count] - b.sums[:count]) > a.limits[:count])
-    if len(far):
-        return int(far[0])
-    return None if a.digest == b.digest else count
+def _are_near(x: np.ndarray, y: np.ndarray, limit: float, least_norm: float) -> bool:
+    if x.shape != y.shape:
+        return False
+    x, y = (np.nan_to_num(each).clip(-_LARGEST, _LARGEST) for each in (x, y))
+    return bool(np.linalg.norm(x - y) <= limit * max(float(np.linalg.norm(y)), least_norm))
 
 
-@functools.cache
-def _direction() -> np.ndarray:
-    """Returns weights that tell the elements of a summary apart, and are nowhere near 0."""
-    draws = np.random.default_rng(0).uniform(-1, 1, 2 * FOLDED)
-    return np.asarray(draws + np.sign(draws) / 2)
+def _first_of_group(group: Group, place: str | None) -> str | None:
+    """Returns the first `place` that any rank names. Collective."""
+    return next(filter(None, group.objects(place)), None)

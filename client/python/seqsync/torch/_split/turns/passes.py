@@ -9,6 +9,7 @@ In between, this is an ordinary split call, whose graph is apart from that of an
 from __future__ import annotations
 
 import contextlib
+import functools
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -19,6 +20,7 @@ from torch import Tensor
 from seqsync._patches import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
+from seqsync.torch._core.gpu.cudnn_plans import Choices
 from seqsync.torch._core.runtime import History
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
@@ -32,12 +34,14 @@ from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._split.backward import gradients, local_gradients
 from seqsync.torch._split.backward.gradients import Grads, Outputs
 from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.outputs.inner_outputs import GradientTap
 from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.tokens import sizes_of
+from seqsync.torch._split.turns import new_memory
 from seqsync.torch._split.turns.operands import Operands
 from seqsync.torch._split.turns.request import Derivative, Request, containers_in
-from seqsync.torch._split.turns.threads import default_dtype
+from seqsync.torch._split.turns.threads import default_dtype, uncounted
 
 
 class Graph(NamedTuple):
@@ -47,6 +51,7 @@ class Graph(NamedTuple):
     outputs: Outputs
     only_on_owner: list[bool]  # for each of those
     state: View
+    taps: dict[int, GradientTap]  # of the results on which others depend, by their position
 
 
 class ForwardResult(NamedTuple):
@@ -81,6 +86,7 @@ class Passes:
         self.is_own = owner == self._group.rank
         self._graph: Graph | None = None
         self._history: History | None = None  # before the first forward pass
+        self._kernels: Choices = {}  # for attention, which that pass has made
         self._first: Operands | None = None  # of that pass
         self._unchecked: Operands | None = None
 
@@ -111,19 +117,20 @@ class Passes:
 
         Only the owner needs the result.
         """
-        self._request.state.weights.check(self._model.line)
+        weights = self._request.state.weights.restored(self._model.line)
         run = surroundings or self._request.surroundings.run
-        with self._as_at_first(), self._running(Phase.FORWARD):
+        with weights, self._as_at_first(), self._running(Phase.FORWARD):
             outcome: ForwardResult = run(self._forward)
         return outcome
 
     def _as_at_first(self) -> contextlib.AbstractContextManager[object]:
-        """Gives a repeated pass the history of steps that the first pass had.
+        """Gives a repeated pass the history of steps and the kernels that the first pass had.
 
         The placement of the tokens, and so the masks of dropout, depend on earlier steps.
         """
         present = self._runtime.history
         stack = contextlib.ExitStack()
+        stack.enter_context(self._runtime.cudnn_plans.sharing(self._kernels))
         if self._history is None:
             self._history = present
             return stack
@@ -143,7 +150,8 @@ class Passes:
         sizes = sizes_of(inputs, pickled_bytes)
         earlier = weakref.ref(adapter.latest) if adapter.latest else lambda: None
         with patched(self._runtime.weights, "are_compared", request.has_compared_weights):
-            value = request.method(inputs)
+            with new_memory.zeroed(has_tiles=bool(self._runtime.tile_tokens)):
+                value = request.method(inputs)
         call = adapter.latest
         if call is None or call is earlier():
             return value
@@ -186,10 +194,11 @@ class Passes:
         if (self.is_own or request.runs_whole) and self._first is None:
             self._note_unused_weights(log)
         self._model.has_tensor_hooks |= log.has_tensor_hooks
-        self._unchecked = Operands(log, device)
+        self._unchecked = Operands(log, device, self._model.arithmetic)
         used = [i for i, x in enumerate(tensors) if x.requires_grad]
         only_on_owner = [i in results.only_on_owner for i in used]
-        self._graph = Graph(leaves, Outputs([tensors[i] for i in used]), only_on_owner, end)
+        taps, results.taps = results.taps, {}
+        self._graph = Graph(leaves, Outputs([tensors[i] for i in used]), only_on_owner, end, taps)
         del common
         if self.is_own and self._first is None:
             self._unlink_unused(leaves)
@@ -263,6 +272,7 @@ class Passes:
         if runs_backward and graph.outputs.handles and not self._model.communicates:
             with (
                 self._in_backward(),
+                uncounted(),
                 self._request.state.installed(graph.state),
                 gradients.at_leaves(lambda leaf, grad: None),
                 compat.without_accumulation_hooks(self._model.weights()),
@@ -294,14 +304,15 @@ class Passes:
         that get a gradient, if the script has named them.
         """
         if self._graph is None:
-            self.forward()
+            self.forward(self._request.surroundings.for_repeat().run)
         graph, self._graph = self._graph, None
         assert graph
         request = self._request
         device = request.stream_device
-        grads, (only, random_states, dtype) = self._share(
-            grads, graph, (only, random_states, torch.get_default_dtype())
-        )
+        own = only, random_states, torch.get_default_dtype(), request.inner_outputs.retained()
+        grads, (only, random_states, dtype, retained) = self._share(grads, graph, own)
+        for position in retained:
+            graph.taps[position](functools.partial(self._retain, position))
         loss = graph.outputs.loss(self._scaled(grads, graph))
         del grads
 
@@ -317,6 +328,12 @@ class Passes:
             self.apply(results.unpack(results.tensors)[1])
         self._check()
         return self._sum_of_gradients(graph.leaves), random_states
+
+    def _retain(self, position: int, grad: Tensor) -> None:
+        """Gives the owner's script the gradient of an output, for its `retain_grad()`."""
+        if self.is_own:
+            scale = self._group.size if self._request.has_float16 else 1  # see `_scaled`
+            self._request.inner_outputs.set_gradient(position, grad * scale)
 
     def _share(self, grads: Grads, graph: Graph, rest: object) -> tuple[Grads, Any]:
         """Returns the owner's `grads` and `rest`. It keeps those of outputs that only it has."""
@@ -355,6 +372,7 @@ class Passes:
         def divide(leaf: Tensor, grad: Tensor) -> Tensor:
             if id(leaf) not in own:
                 self._model.add_weight(leaf)
+                self._model.reducer.note_gradient(leaf)
             return grad if is_divided else grad / self._group.size
 
         return divide

@@ -17,13 +17,15 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import threading
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor
+from torch.cuda import OutOfMemoryError
 
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
@@ -33,7 +35,7 @@ from seqsync.torch._split.outputs import logits
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.planner import TurnPlan
-from seqsync.torch._split.turns import heap, holding, threads
+from seqsync.torch._split.turns import failures, heap, holding, other_draws, threads
 from seqsync.torch._split.turns.passes import ForwardResult, Passes
 from seqsync.torch._split.turns.request import Derivative, Request
 from seqsync.torch._split.turns.whole_passes import WholePasses
@@ -81,23 +83,28 @@ class CallInTurns:
         state.on_release(self._release)
         self.model = model
         self.sums_on_owner = sums_on_owner
-        self.inner_outputs = InnerOutputs()
         self.is_of_wrapper = False  # the script has called DeepSpeed's engine, and not a part of it
         self.anchor = torch.empty(0, device=request.device, requires_grad=True)
         self.wish: Wish | None = None
         self._request = request
         self._number = number
+        self._lock = threading.RLock()  # another thread may release it; its waits have deadlines
         self.plan = plan
         self._turns = [Passes(state, model, request, owner, sums_on_owner) for owner in plan.owners]
         if plan.whole:
             self._turns.append(WholePasses(state, model, request, plan))
         self._unstarted = self._turns.copy()
         self._due: list[Passes] = []  # for a backward pass, the next one last
+        self._latest = self._turns[0]  # that has begun a pass
         self._outcome: ForwardResult | None = None
         self._early = EarlyGradients(model.weights)
         self._between = Between.NOTHING
         self._own_streams: list[Any] = []  # the script's, while turns run
         self._input_grads: Grads = []
+
+    @property
+    def inner_outputs(self) -> InnerOutputs:
+        return self._request.inner_outputs
 
     @property
     def _is_relayed(self) -> bool:
@@ -114,7 +121,9 @@ class CallInTurns:
             self.state.move_to(Phase.NEW)
             raise
         except BaseException as error:
-            request.runtime.jobs.abort(error)  # or the other ranks would wait for this one
+            self.model.abort(error)
+            if isinstance(error, OutOfMemoryError):
+                self._note_lost_batch()
             self.state.move_to(Phase.ENDED)
             raise
         finally:
@@ -125,12 +134,16 @@ class CallInTurns:
     def _resumed(self) -> Iterator[None]:
         """Interrupts the script after the call has returned. Afterwards, no rank is held."""
         state = self.state
-        if state.phase is Phase.ENDED:
+        with self._lock:
+            self._check_not_failed()
+            state.move_to(Phase.RELAY if state.phase is Phase.HOLDING else Phase.REPLAY)
+            with state.joined(), other_draws.diverted(), self._computing():
+                yield
+            state.move_to(Phase.RELEASED)
+
+    def _check_not_failed(self) -> None:
+        if self.state.phase is Phase.ENDED:
             raise Error(f"a turn of the call at {self.model.line} has failed; call the model again")
-        state.move_to(Phase.RELAY if state.phase is Phase.HOLDING else Phase.REPLAY)
-        with state.joined(), self._computing():
-            yield
-        state.move_to(Phase.RELEASED)
 
     def _on_worker(self, function: Any, *args: object) -> Any:
         def task() -> Any:
@@ -143,16 +156,8 @@ class CallInTurns:
 
     def run(self) -> Any:
         """Serves the turns that precede this rank's loss, and returns the result of its call."""
-        with self._computing():
-            if self._is_relayed:
-                self._advance()
-            while self._is_relayed and not self._due[-1].is_own and self._vote():
-                self._on_worker(self._serve, [], None, False)
-                self._advance()
-            self._finish_forward_passes()
-            if not self._request.has_gradients:
-                self._due.pop().drop_graph()
-        value, is_differentiable = self._give_to_script()
+        with other_draws.diverted():
+            value, is_differentiable = self._run()
         if not self._request.has_gradients:
             return value
         self._early.before_return()
@@ -163,13 +168,26 @@ class CallInTurns:
             self._release(None)
         return value
 
+    def _run(self) -> tuple[Any, bool]:
+        with self._computing():
+            errors = self._start()
+        if errors:
+            self._raise_on_owners(errors)
+        with self._computing():
+            while self._is_relayed and not self._due[-1].is_own and self._vote():
+                self._on_worker(self._serve, [], None, False)
+                self._advance()
+            if not self._request.has_gradients:
+                self._due.pop().drop_graph()
+        return self._give_to_script()
+
     def _advance(self) -> None:
         """Runs the next forward pass. A replay takes them backwards, to keep the first graph."""
         if self._due:
             self._on_worker(self._due[-1].drop_graph)
             heap.trim(self._request.device)
         is_first = len(self._unstarted) == len(self._turns)
-        turn = self._unstarted.pop(0 if self._is_relayed else -1)
+        turn = self._latest = self._unstarted.pop(0 if self._is_relayed else -1)
         self._due.append(turn)
         self.state.obstacle = None
         is_timed = turn.is_own and turn.is_split
@@ -201,8 +219,8 @@ class CallInTurns:
             tensors = apply(self, outcome.tensors, self.anchor, *request.differentiable)
         value, edits, written = outcome.results.unpack(tensors)
         if not request.is_derivative:
-            self.inner_outputs = outcome.results.inner
-            streams.set_states(request.stream_device, outcome.streams)
+            request.inner_outputs = outcome.results.inner
+            streams.set_states(request.stream_device, request.advanced(outcome.streams))
             request.state.keep(outcome.state)
             self._own_turn.apply(edits)
             for position, x in written.items():
@@ -214,6 +232,50 @@ class CallInTurns:
     @property
     def _own_turn(self) -> Passes:
         return next(turn for turn in self._turns if turn.is_own)
+
+    # See Note [Running out of memory] in failures.py
+
+    def _start(self) -> dict[int, OutOfMemoryError]:
+        """Runs the forward passes that precede any rank's return. Returns their errors by owner."""
+        errors = {}
+        is_started = False
+        while self._unstarted and not is_started:
+            try:
+                self._advance()
+            except OutOfMemoryError as error:
+                if not self.model.recover(error):
+                    raise
+                errors[self._due.pop().owner] = error
+            is_started = self._is_relayed and not errors
+        if errors and self._due:
+            self._on_worker(self._due.pop().drop_graph)
+        if errors and self.model.communicates and self.model.has_several_groups:
+            if self._is_relayed:  # the other groups wait for this one's gradients
+                self._vote(releases=True)
+            self.model.retry = failures.Retry(self.plan, self._number)
+        return errors
+
+    def _raise_on_owners(self, errors: dict[int, OutOfMemoryError]) -> NoReturn:
+        """Raises this rank's own error, or else has its call begin again."""
+        rank = self._request.runtime.group.rank
+        self._outcome = None
+        self.state.move_to(Phase.NEW)
+        try:
+            if rank in errors:
+                raise errors[rank]
+            raise failures.OtherBatchFailed(*errors.popitem()[1].args)
+        finally:
+            errors.clear()  # or they would form a cycle with their tracebacks
+
+    def _note_lost_batch(self) -> None:
+        """Notes that this rank raises for another's batch. With sharded weights, all ranks must."""
+        if self._latest.is_own or self.model.gathers:
+            return
+        group = self._request.runtime.group
+        owner = group.transport.first_rank + self._latest.owner
+        warn(f"the batch of rank {owner} was short of memory, and its whole group loses the step")
+        if self.plan.sizes[group.rank] < self.plan.sizes[self._latest.owner]:
+            self.model.lost_batch = failures.LostBatch(owner, self.model.line)
 
     # Between the call and the backward pass
 
@@ -231,11 +293,12 @@ class CallInTurns:
         """Turns a relay into a replay, since this rank's script needs the others."""
         if cause:
             self.model.note_wait(cause)
-        if self.state.phase is Phase.HOLDING:
-            with self._resumed():
-                self._on_worker(self._vote, True)
-        elif self.state.phase is Phase.RETURNED:
-            self.state.move_to(Phase.RELEASED)
+        with self._lock:
+            if self.state.phase is Phase.HOLDING:
+                with self._resumed():
+                    self._on_worker(self._vote, True)
+            elif self.state.phase is Phase.RETURNED:
+                self.state.move_to(Phase.RELEASED)
 
     # The script's backward pass
 
@@ -247,7 +310,9 @@ class CallInTurns:
         if self.state.phase is Phase.RELEASED and self._early.expected is None:
             return
         self._between = self._early.before_backward()
-        if self._early.has_lost_some(self._between):
+        if self._early.line_of_read:
+            self.model.note_early_read(self._early.line_of_read)
+        elif self._early.has_lost_some(self._between):
             with self._resumed():
                 raise UnsupportedError(
                     f"some ranks clear or use the gradients between the call at {self.model.line} "
@@ -259,6 +324,7 @@ class CallInTurns:
 
     def backward(self, grads: Grads) -> Grads:
         """Serves all remaining turns, and returns the gradients of this rank's inputs."""
+        self._check_not_failed()
         wish = self.wish
         if wish is None:
             raise UnsupportedError(
@@ -300,7 +366,7 @@ class CallInTurns:
 
     def _serve(self, grads: Grads, only: list[int] | None, is_last: bool) -> None:
         """Runs the next backward pass."""
-        turn = self._due.pop()
+        turn = self._latest = self._due.pop()
         is_last = is_last and not (self._due or self._unstarted)
         options = self._request.fsdp_options
         with options.restored() if self._unstarted else contextlib.nullcontext():
@@ -317,7 +383,7 @@ class CallInTurns:
 
         Only a repeat shows that a call changes state which reach.py has not found.
         """
-        turn.forward(self._request.surroundings.run_unobserved)
+        turn.forward(self._request.surroundings.for_repeat().run_unobserved)
         turn.drop_graph(runs_backward=True)
         heap.trim(self._request.device)
 
@@ -334,7 +400,7 @@ class CallInTurns:
         with phases.new_call(self.model, Phase.AGREEING) as state:
             state.move_to(Phase.REPLAY)
             call = CallInTurns(state, self.model, request, self.plan, number, self.sums_on_owner)
-            with call._computing():
+            with other_draws.diverted(), call._computing():
                 call._on_worker(call._finish_forward_passes)
             found, _ = call._give_to_script()
             state.move_to(Phase.RELEASED)

@@ -21,6 +21,7 @@ from seqsync.torch._models.sending.packing import Packed, broadcast, is_dense, p
 from seqsync.torch._split.backward.gradients import Grads
 from seqsync.torch._split.backward.reducers import FsdpOptions
 from seqsync.torch._split.outputs import logits
+from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.short.limits import Limits
 from seqsync.torch._split.state.frozen import FrozenWeights
 from seqsync.torch._split.state.reach import Reach, mutables_in
@@ -106,6 +107,7 @@ class Request:
         self.limits: Limits | None = None  # which learn the tokens of its turns
         self.has_compared_weights = False  # in a turn; `state.weights` notices later changes
         self.runs_whole = False  # on this rank, beside the turns of others
+        self.inner_outputs = InnerOutputs()  # once the script has them
         self.position = 0  # see `Limits`
         self.device = runtime.device
         self.stream_device = streams.device_of(self.device)
@@ -123,7 +125,8 @@ class Request:
         self.frozen = FrozenWeights(runtime, self.unused, lends_all, reach.wait_for_threads)
         self.state = SavedState(reach, changing)
         lent = self.state.to_lend(runtime.group, self.stream_device)
-        state = pack((streams.get_states(self.stream_device), lent), "an attribute", to_send=True)
+        self._streams = streams.get_states(self.stream_device)
+        state = pack((self._streams, lent), "an attribute", to_send=True)
         self._parts = [arguments, state]
         self._are_copies = False
         # These three are the script's own objects.
@@ -145,10 +148,19 @@ class Request:
     def trainable(self) -> list[Tensor]:
         return [p for p, is_trainable in self._trainable if is_trainable]
 
+    def advanced(self, states: list[Any]) -> list[Any]:
+        """Returns the random `states` after the call, with None for each stream that it left alone.
+
+        Another thread may have drawn from such a stream since it was saved.
+        """
+        pairs = zip(states, self._streams, strict=True)
+        return [None if streams.are_equal(new, old) else new for new, old in pairs]
+
     def with_derivative(self, derivative: Derivative) -> Request:
         """Returns the request for the gradients of this call."""
         part = pack(derivative, "a gradient", to_send=True)
         request = copy.copy(self)
+        request.inner_outputs = InnerOutputs()
         request._parts = [*self._parts, part]
         request.differentiable = [*self.differentiable, *_differentiable([part])]
         return request

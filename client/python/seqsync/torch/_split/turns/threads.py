@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, profiling
 
 T = TypeVar("T")
 
@@ -45,12 +45,17 @@ os.register_at_fork(after_in_child=_worker.reset)
 def on_worker(device: torch.device, function: Callable[[], T]) -> T:
     """Calls `function` on the worker thread, and returns its result.
 
-    This wait has no deadline of its own, since each wait inside `function` has one.
+    The worker gets what autograd gives its own threads: the profiler, the modes of operators, and
+    the compiler's settings. This wait has no deadline, since each wait inside `function` has one.
     """
     if is_worker():
         return function()
     stream = torch.cuda.current_stream(device) if device.type == "cuda" else None
     threads = torch.get_num_threads()
+    profiled = profiling.of_this_thread()
+    modes = compat.ActiveModes([], compat.active_modes().of_operators)
+    objects = compat.objects_for_autograd()
+    variables = (objects.pop("context", None) or contextvars.copy_context()).copy()
     results: list[T] = []
     errors: list[BaseException] = []
     is_done = threading.Event()
@@ -62,9 +67,11 @@ def on_worker(device: torch.device, function: Callable[[], T]) -> T:
                 torch.cuda.set_stream(stream)
             if torch.get_num_threads() != threads:
                 torch.set_num_threads(threads)
-            # Autograd's thread for the device may be the one that waits for this task.
-            with torch.autograd.set_multithreading_enabled(False), torch.enable_grad():
-                results.append(function())
+            compat.set_objects_for_autograd(objects)
+            with profiled, compat.with_modes(modes), torch.enable_grad():
+                # Autograd's thread for the device may be the one that waits for this task.
+                with torch.autograd.set_multithreading_enabled(False):
+                    results.append(variables.run(function))
         except BaseException as error:
             errors.append(error)
         finally:
@@ -102,6 +109,12 @@ class Surroundings:
     @property
     def has_float16(self) -> bool:
         return torch.float16 in self._autocast.values()
+
+    def for_repeat(self) -> Surroundings:
+        """Returns these without a FLOP counter, which must count each pass once."""
+        repeated = copy.copy(self)
+        repeated._modes = _without_counters(self._modes)
+        return repeated
 
     def run_unobserved(self, function: Callable[[], T]) -> T:
         """Calls `function` like `run`, but without the script's hooks on saved tensors.
@@ -161,6 +174,22 @@ def default_dtype(dtype: torch.dtype) -> Iterator[None]:
         yield
     finally:
         torch.set_default_dtype(present)
+
+
+def has_flop_counter() -> bool:
+    """Returns whether this thread is inside `FlopCounterMode`."""
+    return any(map(compat.counts_flops, compat.active_modes().of_operators))
+
+
+def uncounted() -> contextlib.AbstractContextManager[None]:
+    """Returns a block whose operators no `FlopCounterMode` sees."""
+    modes = compat.ActiveModes([], compat.active_modes().of_operators)
+    return compat.with_modes(_without_counters(modes))
+
+
+def _without_counters(modes: compat.ActiveModes) -> compat.ActiveModes:
+    others = [mode for mode in modes.of_operators if not compat.counts_flops(mode)]
+    return compat.ActiveModes(modes.of_functions, others)
 
 
 def _enabled_kernels() -> dict[str, Any]:

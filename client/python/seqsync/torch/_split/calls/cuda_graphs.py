@@ -1,0 +1,33 @@
+"""Turns Inductor's CUDA graphs off inside the calls of a model that takes turns.
+
+A CUDA graph overwrites its outputs at its next run, and the next turn runs it while an earlier
+owner still needs those. The sizes of the shards also change with each batch.
+"""
+
+from __future__ import annotations
+
+import functools
+
+import torch
+
+from seqsync import _patches
+from seqsync.torch._split import phases
+from seqsync.torch._split.calls.watched import WatchedModel
+
+
+@functools.cache
+def install() -> None:
+    """Patches the backend of `torch.compile` for the rest of the process."""
+    _patches.cuda_graphs(_are_allowed)
+
+
+def _are_allowed() -> bool:
+    """Returns whether the graph that is being compiled never runs in a turn."""
+    call = phases.of_thread(*phases.PASSES)
+    if call is None and torch.is_grad_enabled():  # a short call may later run beside turns
+        call = phases.of_thread(phases.Phase.WHOLE)
+    model = call and call.model
+    if not (isinstance(model, WatchedModel) and model.adapter):
+        return True
+    model.run.report(f"compiles {type(model.module).__name__} without CUDA graphs")
+    return False

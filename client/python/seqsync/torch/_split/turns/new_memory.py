@@ -1,0 +1,53 @@
+"""Gives the tensors that a model makes with `torch.empty` equal values on all ranks.
+
+    padded = torch.cat([x, torch.empty(...)])   # the model never reads the padding
+
+operands.py cannot know which elements an operator reads, and would take such leftovers for a value
+that differs between the ranks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded import operand_log
+
+_ALLOCATORS = {
+    *(torch.empty, torch.empty_like, torch.empty_strided),
+    *(Tensor.new_empty, Tensor.new_empty_strided),
+}
+
+
+def zeroed(has_tiles: bool) -> contextlib.AbstractContextManager[object]:
+    """Returns a block in which the model's new tensors are zero.
+
+    It leaves compiled models alone. Dynamo guards the active modes, so a checkpoint would recompute
+    with another graph. The tensors that a graph makes are not logged anyway.
+    """
+    return contextlib.nullcontext() if has_tiles or compat.uses_compile() else _ZeroedMemory()
+
+
+class _ZeroedMemory(TorchFunctionMode):
+    def __torch_function__(
+        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if torch.compiler.is_dynamo_compiling():  # the model has begun to compile inside this call
+            return result
+        if type(result) is Tensor and func in _ALLOCATORS and operand_log.is_called_by_model():
+            _fill_with_zeros(result)
+        return result
+
+
+@compat.unrecorded
+def _fill_with_zeros(x: Tensor) -> None:
+    if x.layout == torch.strided and not (x.is_nested or x.is_meta):
+        memory = torch.empty(0, dtype=torch.uint8, device=x.device)
+        memory.set_(x.untyped_storage()).zero_()  # some dtypes have no `zero_`

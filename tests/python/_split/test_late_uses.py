@@ -1,0 +1,107 @@
+"""A script may read or change gradients and weights amid a step, also for the first time late."""
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from turns.support import launch as launch
+
+from _split.support import Net, compare, error, expecting
+
+pytestmark = [pytest.mark.slow, pytest.mark.oldest]
+
+MIXED = "has read gradients before their average"
+
+
+def norm_of(model):
+    return sum(p.grad.norm().item() for p in model.parameters() if p.grad is not None)
+
+
+def read_from_step_2_on(job, rank, after_the_call):
+    model = job.wrap()
+    for step in range(4):
+        for is_last in (False, True):
+            with job.no_sync(model, not is_last):
+                reads = is_last and step >= 2 and job.rank == rank
+                norm = reads and not after_the_call and norm_of(model)
+                loss = error(model(job.batch(40 - job.rank)), 1)
+                norm = norm or (reads and norm_of(model))
+                job.backward(loss, model)
+        job.step(model)
+    job.log.append(norm)
+
+
+@expecting(warning=MIXED)
+def read_after_a_microbatch(job):
+    read_from_step_2_on(job, rank=0, after_the_call=False)
+
+
+@expecting(warning=MIXED)
+def read_by_the_last_owner_before_backward(job):
+    read_from_step_2_on(job, rank=1, after_the_call=True)
+
+
+def test_a_late_read_gets_one_warning_and_later_ones_are_exact(launch):
+    loops = read_after_a_microbatch, read_by_the_last_owner_before_backward
+    by_rank = launch(compare, 2, [("DDP", loop) for loop in loops])
+    warned = [[len(warnings) for _, _, warnings in runs] for _, runs in by_rank]
+    assert warned == [[1, 0], [0, 1]]
+
+
+class WithHidden(Net):
+    def __init__(self):
+        super().__init__()
+        self.gain = nn.Parameter(torch.tensor(1.0))
+
+    def forward(self, x):
+        self.embedded = self.first(x)
+        self.embedded.retain_grad()
+        hidden = self.blocks[0](self.embedded)
+        return self.last(self.blocks[1](hidden)) * self.gain.exp(), hidden
+
+
+def retained_hidden_states(job):
+    model = job.wrap(WithHidden)
+    for step in range(3):
+        y, hidden = model(job.batch())
+        retains = step > job.rank
+        if retains:
+            hidden.retain_grad()
+        job.backward(job.gathered(error(y, hidden), step == 2), model)
+        job.step(model)
+        for x in [job.nets[0].embedded, *[hidden] * retains]:
+            job.log += x.grad.norm(dim=-1).flatten().tolist()
+
+
+def clamped_before_backward(job):
+    model = job.wrap(WithHidden)
+    (net,) = job.nets
+    for step in range(4):
+        loss = error(model(job.batch())[0], 1)
+        if step >= 1:
+            with torch.no_grad():
+                net.gain.clamp_(max=0.5 / step)
+        if step >= 2:
+            net.last.weight.data.clamp_(-0.1, 0.1)  # which the backward pass reads
+        job.backward(loss, model)
+        job.step(model)
+
+
+def clipping_hook(job):
+    def clip_and_average(state, bucket):
+        flat = bucket.buffer()
+        flat.mul_((0.05 / flat.norm()).clamp(max=1) / dist.get_world_size())
+        return dist.all_reduce(flat, async_op=True).get_future().then(lambda x: x.value()[0])
+
+    model = job.wrap(bucket_cap_mb=2e-3)
+    model.register_comm_hook(None, clip_and_average)
+    for i in range(6):
+        with job.no_sync(model, i % 2 == 0):
+            job.backward(error(model(job.batch()), job.rank), model)
+        if i % 2:
+            job.step(model)
+
+
+@pytest.mark.parametrize("loop", [retained_hidden_states, clamped_before_backward, clipping_hook])
+def test_the_plain_results(launch, loop):
+    launch(compare, 2, [("DDP", loop)])

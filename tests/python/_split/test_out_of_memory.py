@@ -1,0 +1,111 @@
+"""A script that handles an out-of-memory error goes on as in the plain run.
+
+A raised error stands in for a full GPU.
+"""
+
+import copy
+import gc
+import weakref
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.cuda import OutOfMemoryError
+from turns.support import launch as launch
+from turns.support import set_variable
+
+import seqsync
+from _split.support import Job, Net, compare, error, expecting
+
+pytestmark = pytest.mark.slow
+
+TOO_LONG = 60
+ALONE = "other ranks do not make the call"
+
+
+class Limited(Net):
+    """It fails before its first dropout, since a failed split call undoes its draws."""
+
+    def forward(self, x):
+        if self.first(x).shape[1] >= TOO_LONG:
+            raise OutOfMemoryError("CUDA out of memory.")
+        return super().forward(x)
+
+
+def batch_of(job, is_too_long):
+    return job.batch(TOO_LONG if is_too_long else None)
+
+
+def retry_with_half(job):
+    model = job.wrap(Limited)
+    for step in range(4):
+        x = batch_of(job, (step, job.rank) == (1, 1) or step == 2)
+        try:
+            y = model(x)
+        except OutOfMemoryError:
+            y = model(x[:, : x.shape[1] // 2])
+        job.backward(error(y, 1), model)
+        job.step(model)
+
+
+@expecting(warning=ALONE, whole=True)
+def skip_on_all_ranks(job):
+    model = job.wrap(Limited)
+    for step in range(4):
+        try:
+            loss = error(model(batch_of(job, (step, job.rank) == (2, 1))), 1)
+        except OutOfMemoryError:
+            loss = None
+        dist.all_reduce(failures := torch.tensor(int(loss is None), device=job.device))
+        job.log.append(failures.item())
+        if not failures:
+            job.backward(loss, model)
+            job.step(model)
+
+
+@pytest.mark.parametrize("workers", [2, pytest.param(4, marks=pytest.mark.thorough)])
+def test_only_the_owner_of_the_batch_raises(launch, workers):
+    launch(compare, 2, [("DDP", retry_with_half), ("DDP", skip_on_all_ranks)], workers=workers)
+
+
+def _fail_in_backward():
+    def fail(grad):
+        raise OutOfMemoryError("CUDA out of memory.")
+
+    set_variable(2)
+    job = Job("DDP")
+    model = job.wrap()
+    with job.nets[0].last.weight.register_hook(fail), pytest.raises(OutOfMemoryError):
+        error(model(batch_of(job, job.rank == 0)), 1).backward()
+    if job.rank == 1:
+        with pytest.raises(seqsync.UnsupportedError, match="this rank has lost its batch too"):
+            model(job.batch())
+
+
+def test_a_rank_does_not_train_on_after_another_batch_has_cost_it_its_own(launch):
+    launch(_fail_in_backward)
+
+
+def _attempts():
+    def attempt(is_too_long):
+        job = Job("DDP")
+        model = job.wrap(Limited)
+        weights.append(weakref.ref(job.nets[0].first.weight))
+        job.train(model, lambda *_: error(model(batch_of(job, is_too_long)), 1), steps=1)
+        average = weakref.ref(copy.deepcopy(job.nets[0]))
+        assert average() is None
+
+    set_variable(2)
+    gc.disable()
+    weights = []
+    for is_too_long in (True, False, True):
+        try:
+            attempt(is_too_long)
+        except OutOfMemoryError:
+            assert is_too_long
+        torch.cuda.empty_cache()
+        assert [x() is None for x in weights] == [True] * len(weights)
+
+
+def test_a_dropped_model_or_copy_is_freed(launch):
+    launch(_attempts)
