@@ -235,7 +235,7 @@ def kept_in_attributes(model: nn.Module) -> dict[str, Tensor]:
     """Returns the sharded tensors that the forward pass has left in modules, as for logging."""
     kept: dict[str, Tensor] = {}
     for path, module in model.named_modules():
-        attributes = vars(module)
+        attributes = vars(module).copy()  # another thread may add one
         if Sharded in map(type, attributes.values()):
             kept.update({f"{path}.{name}": x for name, x in attributes.items() if is_split(x)})
     return kept

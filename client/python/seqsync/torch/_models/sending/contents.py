@@ -10,6 +10,7 @@ copy of its values, and are called *opaque*, since nothing tells whether they ha
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import operator
 import random
@@ -49,7 +50,8 @@ _TABLES = dict, Names
 
 
 class Key(enum.Enum):
-    ABSENT = 0
+    ABSENT = 0  # in an edit, the value of a key that is removed
+    ORDER = 1  # in an edit, the key of a list with all keys in their new order
 
 
 class Items(NamedTuple):
@@ -100,11 +102,12 @@ def holds(x: Any, contents: Any) -> bool:
     now = x if type(x) in (dict, list, OrderedDict) else read(x)
     if len(now) != len(contents):
         return False
-    if isinstance(now, dict):
-        return now.keys() == contents.keys() and all(
-            map(operator.is_, now.values(), contents.values())
-        )
-    return all(map(operator.is_, now, contents))
+    try:
+        if isinstance(now, dict) and not all(map(operator.is_, now.values(), contents.values())):
+            return False
+        return all(map(operator.is_, now, contents))
+    except RuntimeError:  # another thread has just changed it
+        return False
 
 
 def write(x: Any, contents: Any) -> None:
@@ -123,7 +126,8 @@ def _reorder(x: dict[Any, Any], keys: list[Any]) -> None:
     """Puts the `keys` of `x` in that order, in which hooks run and a cache evicts its entries."""
     if isinstance(x, OrderedDict):
         for key in keys:
-            x.move_to_end(key)
+            with contextlib.suppress(KeyError):  # the script may have removed it meanwhile
+                x.move_to_end(key)
         return
     present = list(dict.keys(x))
     if all(map(operator.is_, present, keys)):
@@ -160,6 +164,17 @@ def edit_between(old: Any, new: Any) -> Edit:
     return Items(is_longer, new[len(old) :] if is_longer else new)
 
 
+def ordered_edit_between(old: Any, new: Any) -> Edit:
+    """Returns `edit_between` with the new order of a dict, if keys have moved as in a cache."""
+    edit = edit_between(old, new)
+    if isinstance(edit, dict):
+        positions = {key: i for i, key in enumerate(new)}
+        after_edit = [positions[key] for key in old | new if key in positions]
+        if after_edit != sorted(after_edit):
+            edit[Key.ORDER] = list(new)
+    return edit
+
+
 def values_of(edit: Edit) -> list[Any]:
     return edit.items if isinstance(edit, Items) else list(edit.values())
 
@@ -172,7 +187,10 @@ def apply(x: Any, edit: Edit) -> None:
         (x.update if isinstance(x, set) else x.extend)(edit.items)
         return
     for key, value in edit.items():
-        _assign(x, key, value)
+        if key is not Key.ORDER:
+            _assign(x, key, value)
+    if Key.ORDER in edit and isinstance(x, dict):
+        _reorder(x, edit[Key.ORDER])
 
 
 def _assign(x: Any, key: Any, value: object) -> None:
@@ -189,4 +207,5 @@ def _assign(x: Any, key: Any, value: object) -> None:
     if not is_removed:
         table[key] = value
     elif key in table:
-        del table[key]
+        with contextlib.suppress(KeyError):  # another thread may come first
+            del table[key]

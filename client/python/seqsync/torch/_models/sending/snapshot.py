@@ -86,7 +86,9 @@ class StateSnapshot:
         """Returns what turns the containers of `start` into those of `end`, sorted by path."""
         paths = sorted((start.keys() | end.keys()) - self.opaque.keys())
         return {
-            path: contents.edit_between(self.contents_in(start, path), self.contents_in(end, path))
+            path: contents.ordered_edit_between(
+                self.contents_in(start, path), self.contents_in(end, path)
+            )
             for path in paths
         }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import numbers
-from collections import deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from typing import Any
 
 import numpy as np
@@ -15,6 +15,7 @@ from seqsync.torch._core.containers import SCALARS
 from seqsync.torch._models.sending.packing import can_send, is_dense
 
 CONTAINERS = list, tuple, dict, set, frozenset, deque
+_COPIED = frozenset({list, dict, set, deque, OrderedDict, defaultdict, Counter})
 _OTHER_SCALARS = numbers.Number, str, bytes, np.generic, enum.Enum, torch.dtype
 
 
@@ -33,13 +34,32 @@ def is_data(value: Any) -> bool:
         return not value.dtype.hasobject
     if not issubclass(kind, CONTAINERS):
         return is_scalar(value) and can_send(value)  # pickle cannot name a local class
-    items = dict.values(value) if isinstance(value, dict) else value
+    items = list(dict.values(value) if isinstance(value, dict) else value)  # a thread may add some
     if not all(map(is_data, items)):
         return False
     if kind in CONTAINERS:
-        has_plain_keys = kind is not dict or SCALARS.issuperset(map(type, value))
-        return has_plain_keys or can_send(value)
-    return is_data(getattr(value, "__dict__", {})) and can_send(value)
+        has_plain_keys = kind is not dict or SCALARS.issuperset(map(type, list(value)))
+        return has_plain_keys or can_send(stable_copy(value, {}))
+    return is_data(getattr(value, "__dict__", {})) and can_send(stable_copy(value, {}))
+
+
+def stable_copy(value: Any, copies: dict[int, Any]) -> Any:
+    """Returns the data `value` in new containers, which no other thread can change.
+
+    `copies` keeps each container and its copy by the former's id, so that aliases remain aliases.
+    """
+    if type(value) is tuple:
+        return tuple(stable_copy(x, copies) for x in value)
+    if type(value) not in _COPIED:
+        return value
+    if id(value) not in copies:
+        copy = value.copy()
+        copies[id(value)] = value, copy
+        items = copy.items() if isinstance(copy, dict) else enumerate(copy)
+        for key, x in [] if isinstance(copy, set) else list(items):
+            if type(x) not in SCALARS:
+                copy[key] = stable_copy(x, copies)
+    return copies[id(value)][1]
 
 
 def is_mutable(value: object) -> bool:

@@ -4,11 +4,12 @@
     SETTINGS["strength"]                # a global variable that a method names
     lambda _, x, y: taken.append(y)     # the closure of a hook
 
-Each object gets a path, which is the same on all ranks.
+Each object gets a path, which is the same on all ranks. The search does not enter a large
+container; see Note [Large containers] in large/__init__.py.
 
 Note [Missed state]
 Python cannot tell in advance what a call will read, so this search is an estimate. It follows the
-names in the bytecode, skips libraries and objects with threads, and limits the depth and the sizes.
+names in the bytecode, skips libraries and objects with threads, and limits the depth.
 It only decides what a turn gets from its owner. Its mistakes have these effects:
 
 - An object that the call does not use is saved and lent in vain.
@@ -26,11 +27,12 @@ import argparse
 import concurrent.futures
 import dis
 import functools
+import heapq
 import sys
 import threading
 import types
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -43,10 +45,10 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models.sending import contents, objects
 from seqsync.torch._models.sending.contents import Names
 from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable
+from seqsync.torch._split.state import other_threads
+from seqsync.torch._split.state.large import interception, sizes
 
 _DEPTH_MAX = 4  # attributes and items between a module or a function and an object
-_SENT_ITEMS = 1 << 12  # of a container that is compared and sent
-_UNDONE_ITEMS = 1 << 16  # of one whose changes are undone
 _SENT_BYTES = 1 << 28  # of a tensor
 _WAIT_SECONDS = 600.0  # for a thread pool of the model
 
@@ -62,12 +64,20 @@ _MACHINES = concurrent.futures.Executor, threading.Thread, torch.Stream, torch.c
 
 
 class Reach:
-    """Collects the objects that `module` and the `others`, such as its arguments, refer to."""
+    """Collects the objects that `module` and the `others`, such as its arguments, refer to.
 
-    def __init__(self, module: nn.Module, others: Iterable[object] = ()) -> None:
+    The containers at the paths `entered` are searched at any size.
+    """
+
+    def __init__(
+        self, module: nn.Module, others: Iterable[object] = (), entered: Collection[str] = ()
+    ) -> None:
+        self.large: dict[str, Any] = {}  # the containers that are lent entry by entry, by path
+        self.places: dict[str, tuple[str, Any]] = {}  # the table and the key of those in a table
         self.objects: dict[str, Any] = {}  # by path
         self.scalars: dict[str, dict[Any, Any]] = {}  # by the path of their table, and their key
         self.data: dict[tuple[str, Any], Any] = {}  # the other values that can be sent, likewise
+        self.with_objects: dict[tuple[str, Any], Any] = {}  # containers that are no data, likewise
         self.modules: list[nn.Module] = []
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
         self._machines: list[object] = []  # objects that move weights in the background
@@ -76,18 +86,78 @@ class Reach:
         self._tables: dict[int, tuple[str, Names, set[str]]] = {}  # by the id of their owner
         self._names: set[str] = set()  # that the code found so far reads as attributes
         self._pending: deque[tuple[str, Any, int]] = deque()
+        self._entered = set(entered)
+        self._bound: set[int] = set()  # the ids of the objects whose built-in methods were found
+        self._uses_heapq = False
+        self.of_threads: set[str | int] = set()  # the names and ids that other threads use
+        for thread in other_threads.of_script():
+            self._add_thread(thread)
         self._add_sharded_weights(module)
         self._add_modules("", module)
         self._pending.extend((f"argument {i}", x, 0) for i, x in enumerate(others))
+        self._search()
+        self._enter_unwatchable()
+        self._search()
+
+    def _search(self) -> None:
         while self._pending:
             while self._pending:
                 self._visit(*self._pending.popleft())
             for path, table, names in list(self._tables.values()):
                 self._add_names(path, table, names | self._named_attributes(table))
 
+    def _enter_unwatchable(self) -> None:
+        """Enters the large containers that a function in C may change without their class."""
+        for path, x in list(self.large.items()):
+            if id(x) in self._bound or (self._uses_heapq and isinstance(x, list | dict)):
+                del self.large[path]
+                self._entered.add(path)
+                self._seen.discard(id(x))
+                place = self.places.pop(path, None)
+                if place and _can_be_sent(x):
+                    self._add_data(*place, x)
+                else:
+                    self._pending.append((path, x, 1))
+
+    def _add_thread(self, thread: threading.Thread) -> None:
+        """Notes what another thread uses. Its containers count as large, and so stay its own."""
+        other_threads.watch_assignments()
+        pending = other_threads.work_of(thread)
+        while pending:
+            x = pending.pop()
+            if id(x) in self.of_threads:
+                continue
+            if type(x) is types.MethodType:
+                pending += [x.__func__, *self._named_by(x.__func__, vars(type(x.__self__)))]
+                continue
+            self.of_threads.add(id(x))
+            if type(x) is functools.partial:
+                pending += [x.func, *x.args, *x.keywords.values()]
+            elif type(x) is types.FunctionType and self._is_of_script(str(x.__module__)):
+                self.of_threads.update(_names_in(x.__code__)[1])
+                pending += self._named_by(x, x.__globals__)
+                pending += [y for cell in x.__closure__ or () for y in contents.read(cell).values()]
+
+    @staticmethod
+    def _named_by(function: object, table: Any) -> list[Any]:
+        names = _names_in(function.__code__) if type(function) is types.FunctionType else ()
+        return [table.get(name) for each in names for name in each]
+
+    def _is_large(self, path: str, key: object, x: object) -> bool:
+        if not issubclass(type(x), CONTAINERS) or path in self._entered:
+            return False
+        if type(key) is str and key in self.of_threads:
+            self.of_threads.add(id(x))
+        return sizes.is_large(x, id(x) in self.of_threads and isinstance(x, interception.MUTABLE))
+
+    @functools.cached_property
+    def ids_of_data(self) -> set[int]:
+        """Holds the ids of all that is in `data`, once the large containers have left that."""
+        return {id(inner) for x in self.data.values() for _, inner in mutables_in("", x)}
+
     def wait_for_threads(self) -> None:
         """Waits for the work that the model has given to its thread pools."""
-        values = [x for machine in self._machines for x in vars(machine).values()]
+        values = [x for machine in self._machines for x in list(vars(machine).values())]
         values += [x for each in values for _, x in _items(each)]
         futures = [x for x in values if isinstance(x, concurrent.futures.Future)]
         concurrent.futures.wait(futures, _WAIT_SECONDS)
@@ -121,16 +191,16 @@ class Reach:
             attributes = vars(module)
             own = {
                 name: x
-                for name, x in attributes.items()
+                for name, x in attributes.copy().items()
                 if name not in _OF_PYTORCH and not name.startswith("_seqsync")
             }
             self._add_table(path, attributes, own, 0)
             buffers = compat.buffers_of(module)
-            self._add_table(f"{path} buffers", buffers, buffers, 0)
+            self._add_table(f"{path} buffers", buffers, dict(buffers.items()), 0)
             for name in _HOOK_TABLES:
                 if hooks := attributes.get(name):  # their keys differ between the ranks
                     self.objects[f"{path}.{name}"] = hooks
-                    self._push(f"{path}.{name}", enumerate(hooks.values()), 0)
+                    self._push(f"{path}.{name}", enumerate(list(hooks.values())), 0)
             if id(type(module)) not in self._seen:
                 self._packages.add(_packages.package_of(type(module).__module__))
                 self._add_class(type(module))
@@ -143,9 +213,14 @@ class Reach:
                 self._pending.append((f"{path}[{position}]", x, depth + 1))
             elif type(x) in SCALARS:
                 scalars[key] = x
+            elif self._is_large(f"{path}.{key}", key, x):
+                self.large[f"{path}.{key}"] = x
+                self.places[f"{path}.{key}"] = path, key
             elif _can_be_sent(x):
                 self._add_data(path, key, x)
             else:
+                if issubclass(type(x), CONTAINERS) and sizes.is_large(x, at_any_size=True):
+                    self.with_objects[path, key] = x
                 self._pending.append((f"{path}.{key}", x, depth + 1))
 
     def _add_data(self, path: str, key: object, x: object) -> None:
@@ -183,26 +258,30 @@ class Reach:
         elif issubclass(kind, CONTAINERS):
             self._add_container(path, x, depth)
         elif kind is types.ModuleType:
+            self._uses_heapq |= x is heapq
             if self._is_of_script(x.__name__):
                 self._restricted(x.__name__, x)
         elif kind is types.BuiltinMethodType:  # such as `taken.append`
+            self._bound.add(id(x.__self__))
+            self._uses_heapq |= x is vars(heapq).get(x.__name__)
             self._pending.append((path, x.__self__, depth))
         elif kind is threading.local or (objects.is_plain(kind) and hasattr(x, "__dict__")):
             self._add_object(path, x, depth)
 
     def _add_container(self, path: str, x: Any, depth: int) -> None:
-        if len(x) > _UNDONE_ITEMS:
+        if self._is_large(path, None, x):
+            self.large[path] = x
             return
-        if len(x) <= _SENT_ITEMS and isinstance(x, dict):
+        if isinstance(x, dict):
             self._add_table(path, x, contents.read(x), depth)
             return
         if not isinstance(x, tuple | frozenset):
             self.objects[path] = x
-        if len(x) <= _SENT_ITEMS and not isinstance(x, set | frozenset):
-            self._push(path, enumerate(x), depth + 1)
+        if not isinstance(x, set | frozenset):
+            self._push(path, _items(x), depth + 1)
 
     def _add_object(self, path: str, x: object, depth: int) -> None:
-        if any(isinstance(value, _MACHINES) for value in vars(x).values()):
+        if any(isinstance(value, _MACHINES) for value in list(vars(x).values())):
             self._machines.append(x)  # it follows what this rank has in its memory
             return
         package = _packages.package_of(type(x).__module__)
@@ -222,7 +301,7 @@ class Reach:
             self._seen.add(id(base))
             names = self._restricted(f"{base.__module__}.{base.__qualname__}", base)
             if not only_named:
-                names.update(name for name, x in vars(base).items() if _method_of(x))
+                names.update(name for name, x in vars(base).copy().items() if _method_of(x))
 
     def _add_function(self, path: str, function: Any) -> None:
         path = path if path.startswith("function") else f"function {path}"
@@ -312,16 +391,17 @@ def mutables_in(path: str, x: Any, depth: int = 0) -> Iterator[tuple[str, Any]]:
 
 
 def _items(x: object) -> Iterable[tuple[int, Any]]:
+    """Returns the numbered values of a copy of `x`, which another thread may be changing."""
     if isinstance(x, dict):
-        return enumerate(dict.values(x))
-    return enumerate(x) if isinstance(x, list | tuple | deque) else ()
+        return enumerate(list(dict.values(x)))
+    return enumerate(list(x)) if isinstance(x, list | tuple | deque) else ()
 
 
 def _can_be_sent(x: Any) -> bool:
     if isinstance(x, Tensor | np.ndarray):
         return is_data(x) and x.nbytes <= _SENT_BYTES
     if isinstance(x, CONTAINERS):
-        return len(x) <= _SENT_ITEMS and is_data(x)
+        return is_data(x)
     return not callable(x) and is_data(x)
 
 

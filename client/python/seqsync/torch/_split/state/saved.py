@@ -13,6 +13,7 @@ See Note [Lending state] in _models/sending/snapshot.py.
 from __future__ import annotations
 
 import contextlib
+import functools
 import pickle
 import zlib
 from collections.abc import Iterator
@@ -29,8 +30,10 @@ from seqsync.torch._models.sending import contents, own_device, snapshot
 from seqsync.torch._models.sending.contents import Edit, Key
 from seqsync.torch._models.sending.packing import pack
 from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, Swap, View
+from seqsync.torch._models.sending.values import stable_copy
 from seqsync.torch._sharded.call import running
-from seqsync.torch._split.state import weight_access
+from seqsync.torch._split.state import other_threads, weight_access
+from seqsync.torch._split.state.large.lending import LENT, Catalog, LargeState
 from seqsync.torch._split.state.reach import Reach, mutables_in
 from seqsync.torch._transport.group import Group
 
@@ -50,6 +53,7 @@ class Lent(NamedTuple):
     keys: dict[str, list[Any]]  # all that those tables have
     generators: View
     with_graph: list[tuple[str, Any]]  # those that need a gradient, by table and key
+    large: Catalog
 
 
 class SavedState:
@@ -57,7 +61,7 @@ class SavedState:
 
     Args:
         reach: Where the state is.
-        changing: The paths of large tensors that calls change. None at a model's first call.
+        changing: What the method of that name has returned last. None at a model's first call.
     """
 
     def __init__(self, reach: Reach, changing: set[str] | None) -> None:
@@ -75,6 +79,8 @@ class SavedState:
         self._add_weights(changing or set())
         self._snapshot = StateSnapshot(self.objects)
         self._paths = {id(x): path for path, x in self._snapshot.containers.items()}
+        save = functools.partial(_save_entry, self._snapshot, self.objects, weights, set())
+        self.large = LargeState(reach, changing or set(), save)
         self._on_host = None  # copies of the constants, until a pass has shown that they are
         if changing is None:
             floats = {path: x for path, x in self._constants.items() if _may_be_statistic(x)}
@@ -109,21 +115,25 @@ class SavedState:
             path: own_device.hidden_in(values, device) for path, values in reach.scalars.items()
         }
         digests: dict[Any, object] = {path: repr(values) for path, values in scalars.items()}
-        digests.update(self._descriptions())
+        copies: dict[int, Any] = {}
+        data = {place: stable_copy(x, copies) for place, x in reach.data.items()}
+        digests.update(self._descriptions(data))
+        digests.update(self.large.digests())
         digests.update({path: _digest(state) for path, state in generators.items()})
         places = snapshot.differing(group, digests).union(with_graph)
+        catalog = self.large.catalog(places, with_graph)
 
         values = {path: scalars[path] for path in scalars if path in places}
         for place in places:
             if isinstance(place, tuple) and place[0] in scalars:
-                own = {place[1]: reach.data[place]} if place in reach.data else {}
+                own = {place[1]: data[place]} if place in reach.data else {}
                 values[place[0]] = values.get(place[0], {}) | own
         keys = {path: list(filter(_is_name, self._snapshot.saved[path])) for path in values}
         generators = {path: state for path, state in generators.items() if path in places}
         self._let_go_of(with_graph)
-        return Lent(values, keys, generators, with_graph)
+        return Lent(values, keys, generators, with_graph, catalog)
 
-    def _descriptions(self) -> dict[tuple[str, Any], str]:
+    def _descriptions(self, data: dict[tuple[str, Any], Any]) -> dict[tuple[str, Any], str]:
         """Returns a text for each mutable value, by which the ranks compare it.
 
         A large constant, such as a table of positions, is read again only after a write that
@@ -131,11 +141,11 @@ class SavedState:
         """
         constants = {id(x) for x in self._constants.values()}
         found = {}
-        for place, x in self._reach.data.items():
+        for place, x in data.items():
             stamp, text = _described.get(x, (None, "")) if id(x) in constants else (None, "")
             if text and stamp == _stamp(x):
                 found[place] = text
-        new = {place: x for place, x in self._reach.data.items() if place not in found}
+        new = {place: x for place, x in data.items() if place not in found}
         for place, text in snapshot.descriptions_of(new).items():
             x = new[place]
             found[place] = text
@@ -171,7 +181,7 @@ class SavedState:
                 continue
             table = view[path] = dict(self._snapshot.saved[path])
             for key in set(self._own_keys(path)).difference(lent.keys[path]):
-                del table[key]
+                table.pop(key, None)
             for key, value in values.items():
                 if is_own and (path, key) not in lent.with_graph:
                     continue
@@ -182,12 +192,17 @@ class SavedState:
                 else:
                     table[key] = own_device.restored(value, device)
                 new_objects |= inside
+        for (path, key), x in self.large.borrow(lent.large, is_own, device).items():
+            if path in self._snapshot.containers:
+                view.setdefault(path, dict(self._snapshot.saved[path]))[key] = x
         return view, {k: x for k, x in new_objects.items() if not contents.is_opaque(x)}
 
     def _own_keys(self, path: str) -> list[Any]:
         """Returns the keys of a table whose values could have been sent."""
         data = (key for key in self._snapshot.saved[path] if (path, key) in self._reach.data)
-        return [*self._reach.scalars.get(path, ()), *data]
+        large = {key for table, key in self._reach.places.values() if table == path}
+        large -= self._reach.of_threads  # which would miss them
+        return [*self._reach.scalars.get(path, ()), *data, *large]
 
     # The passes
 
@@ -201,30 +216,51 @@ class SavedState:
         writes = {path: compat.write_count(x) for path, x in self._constants.items()}
         writes |= {path: compat.write_count(p) for path, p in self._weights.items()}
         edits: Edits = {}
+        assignments: list[other_threads.Assignment] = []
 
         def collect_edits(swap: Swap) -> None:
+            self._keep_assignments(assignments, view, swap)
             for path, edit in self._snapshot.edits(view, swap.end).items():
                 start = self._snapshot.contents_in(view, path)
                 if result := self._without_own_work(path, start, edit, swap):
                     edits[path] = result
 
-        with self._snapshot.installed(view, with_opaque, before_undo=collect_edits) as swap:
-            with weight_access.following(self._weights.values()) as data_writes:
+        installed = self._snapshot.installed(view, with_opaque, before_undo=collect_edits)
+        with other_threads.held_back(), installed as swap, other_threads.noting(assignments):
+            with self.large.lent(), weight_access.following(self._weights.values()) as data_writes:
                 yield swap.end, edits
             self._check_constants(writes, data_writes, swap.own)
 
+    def _keep_assignments(
+        self, assignments: list[other_threads.Assignment], view: View, swap: Swap
+    ) -> None:
+        """Moves what other threads have assigned from the state of the pass to the script's."""
+        for table, name, value in assignments:
+            path = self._paths.get(id(table))
+            if path is None:
+                continue
+            saved = self._snapshot.saved[path]
+            swap.own.setdefault(path, saved.copy())[name] = value
+            end = swap.end.setdefault(path, saved.copy())
+            if end.get(name, Key.ABSENT) is value:
+                start = self._snapshot.contents_in(view, path)
+                contents.apply(end, {name: start.get(name, Key.ABSENT)})
+
     def keep(self, end: View) -> None:
         """Gives the script's tensors and generators their values at the `end` of its own pass."""
-        self._snapshot.load({path: end[path] for path in self._snapshot.opaque})
+        self._snapshot.load({path: end[path] for path in self._snapshot.opaque if path in end})
         self.weights.begin(excluded=self._snapshot.opaque)
 
     def _without_own_work(self, path: str, start: Any, edit: Edit, swap: Swap) -> Edit | None:
         """Returns the part of `edit` that is a result of the call. The rest stays on this rank."""
+        is_lent = path.startswith(LENT)  # so the change is not in this rank's own container
         if isinstance(edit, contents.Items):
-            is_result = not any(map(_is_own_work, (*start, *edit.items)))
+            is_result = is_lent or not any(map(_is_own_work, (*start, *edit.items)))
             if is_result:
                 return edit if edit.items or not edit.are_appended else None
             lasting: Edit = edit
+        elif is_lent:
+            return edit
         else:
             lasting = {
                 key: x
@@ -246,9 +282,12 @@ class SavedState:
     # Weights and large tensors
 
     def changing(self) -> set[str]:
-        """Returns the paths of the weights and large tensors that are copied."""
+        """Returns the paths of the weights and large tensors that are copied.
+
+        It adds the notes on large containers, which the next call needs too.
+        """
         tensors = {path: x for path, x in self._snapshot.opaque.items() if isinstance(x, Tensor)}
-        return {
+        return self.large.notes() | {
             path
             for path, x in tensors.items()
             if x.numel() > _COPIED_ELEMENTS or isinstance(x, nn.Parameter)
@@ -273,6 +312,24 @@ class SavedState:
                 if is_written:
                     present[path] = on_host[path].to(x.device)
                     self._snapshot.add(path, tensors.pop(path), present[path])
+
+
+def _save_entry(
+    saved: StateSnapshot,
+    targets: dict[str, Any],
+    weights: set[int],
+    known: set[int],
+    path: str,
+    x: object,
+    target: object,
+) -> None:
+    """Adds `x` to a snapshot when a pass first gets it, unless its id is among the `known` ones."""
+    if not known:
+        known.update(map(id, targets.values()))
+    if id(x) not in known and (not contents.is_opaque(x) or _is_copied(x, weights, True)):
+        known.add(id(x))
+        saved.add(path, x, contents.read(x))
+        targets[path] = target
 
 
 def _cannot_undo(path: str, is_weight: bool) -> UnsupportedError:

@@ -38,6 +38,7 @@ from seqsync.torch._split.outputs.inner_outputs import GradientTap
 from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.tokens import sizes_of
+from seqsync.torch._split.state.large.lending import Lender
 from seqsync.torch._split.turns import new_memory
 from seqsync.torch._split.turns.operands import Operands
 from seqsync.torch._split.turns.request import Derivative, Request, containers_in
@@ -95,6 +96,9 @@ class Passes:
         """Surrounds either pass, with the weights as the owner had them at its call."""
         request = self._request
         self._put_weights_in_place()
+        group = self._runtime.group if self.is_split or self._model.communicates else None
+        timeout = self._runtime.jobs.current.session.step_timeout
+        request.state.large.lender = Lender(self.owner, group, timeout)
         turn = RunningTurn(request.module, self._model.line, self.is_split, request.needs_padding)
         with (
             self._state.running_pass(phase, turn),
@@ -411,7 +415,7 @@ class Passes:
     def apply(self, edits: Edits) -> None:
         """Makes the changes of the owner's pass to the objects of its script."""
         request = self._request
-        for path, edit in edits.items():
+        for path, edit in sorted(edits.items()):
             target = request.argument_containers.get(path, request.state.objects.get(path))
             if target is not None:
                 contents.apply(target, edit)
@@ -428,7 +432,7 @@ class _Copies:
 
     def edits(self) -> Edits:
         return {
-            path: contents.edit_between(self._contents[path], contents.read(x))
+            path: contents.ordered_edit_between(self._contents[path], contents.read(x))
             for path, x in self._containers.items()
             if not contents.holds(x, self._contents[path])
         }

@@ -24,6 +24,7 @@ from seqsync.torch._split.outputs import logits
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.short.limits import Limits
 from seqsync.torch._split.state.frozen import FrozenWeights
+from seqsync.torch._split.state.large.lending import read_whole
 from seqsync.torch._split.state.reach import Reach, mutables_in
 from seqsync.torch._split.state.saved import SavedState
 from seqsync.torch._split.turns.threads import Surroundings
@@ -114,7 +115,7 @@ class Request:
         self.surroundings = Surroundings(self.stream_device)
         self.fsdp_options = FsdpOptions(module)
         self._kept = kept_on_rank(arguments)
-        reach = Reach(module, self._kept)
+        reach = Reach(module, self._kept, read_whole(changing))
         self.modules = reach.modules
         self._trainable = [(p, p.requires_grad) for p in _parameters_of(reach.modules)]
         # Beside a backbone, the model may have an average of it, which the script updates.

@@ -1,0 +1,450 @@
+"""Containers on a model give the plain run's results at any size, and cost what a call reads."""
+
+import concurrent.futures
+import contextlib
+import copy
+import dataclasses
+import functools
+import gc
+import heapq
+import json
+import pickle
+import queue
+import sys
+import threading
+from collections import Counter, OrderedDict, defaultdict, deque
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+from gpu.test_turns_in_call import compare_on_gpus
+from turns.support import launch as launch
+from turns.support import set_variable
+from versions import needs
+
+import seqsync
+from _split.states import train
+from _split.support import Job, Net, compare, error, expecting
+from seqsync.torch._models.sending import contents
+from seqsync.torch._split.state.large import interception
+
+pytestmark = pytest.mark.slow
+
+LOSSES = []
+
+
+@dataclasses.dataclass
+class Sample:
+    weight: float
+    uses: int = 0
+
+
+class Rows(list):
+    def last(self):
+        return self[-1]
+
+
+class Tokenizer:
+    def __init__(self, size, rank):
+        self.pad_token_id = rank
+        self.vocabulary = {f"token {i}": i + rank for i in range(size)}
+        self.special = set(range(rank, size))
+
+
+def numbers(job, size):
+    return [(i % 7 + job.rank) / 10 for i in range(size)]
+
+
+def tensors(job, size):
+    return list(torch.tensor(numbers(job, size), device=job.device).unbind())
+
+
+class Logging(Net):
+    def forward(self, x):
+        y = super().forward(x + self.tokenizer.pad_token_id)
+        self.history["size"].append(y.detach().norm())
+        self.recent += [x.shape[1]]
+        self.seen.add(-x.shape[1])
+        self.by_length[-x.shape[1]] = y.abs().mean()
+        LOSSES.append(y.mean().item())
+        return y
+
+
+def logging_model(job, size):
+    model = job.wrap(Logging)
+    net = job.nets[-1]
+    net.tokenizer = Tokenizer(size, job.rank)
+    net.samples = tuple(map(Sample, numbers(job, size)))
+    net.arrays = [{"x": np.zeros(2)} for _ in range(size)]
+    net.history = {"size": tensors(job, size)}
+    net.recent = deque(range(size), maxlen=size)
+    net.seen = set(range(size))
+    net.by_length = dict.fromkeys(range(size))
+    LOSSES[:] = numbers(job, size)
+    slopes = numbers(job, size)
+    net.blocks[1].register_full_backward_hook(lambda *x: slopes.append(x[2][0].norm().item()))
+    return model, net, slopes
+
+
+def appended(job, size):
+    model, net, slopes = logging_model(job, size)
+
+    def loss_of(x, _):
+        y = model(x)
+        for each in net.history["size"], net.recent, LOSSES, slopes:
+            job.log += [len(each), float(each[0]), float(each[-1])]
+        job.log += [sum(net.seen), sum(net.by_length)]
+        return error(y, x) + net.by_length[-x.shape[1]]
+
+    train(job, model, loss_of)
+
+
+def train_with_gain(job, gain_of, first_step=0, after_call=lambda net: None, **attributes):
+    """Trains a model that multiplies its input by `gain_of(model)`, from `first_step` on."""
+
+    class Scaled(Net):
+        def forward(self, x):
+            return super().forward(x * gain_of(self) if self.step >= first_step else x)
+
+    model = job.wrap(Scaled)
+    net = job.nets[0]
+    vars(net).update(attributes)
+
+    def loss_of(x, step):
+        net.step = step
+        y = model(x)
+        after_call(net)
+        return error(y, x)
+
+    train(job, model, loss_of)
+    return net
+
+
+def read_in_part(job, size):
+    """The script goes on before the replay."""
+
+    def gain_of(net):
+        net.history["loss"].append(net.history["loss"][0] + 1)
+        gain = torch.stack(net.history["loss"][-3:]).mean() + net.schedule[net.step]
+        gain += net.tokenizer.vocabulary["token 0"] + (0 in net.tokenizer.special)
+        net.samples[-1].uses += 1
+        net.bank[0].mul_(0.5)
+        net.counts["calls"] += 1
+        return (gain + net.samples[-1].weight + net.bank[0] + len(net.counts) % 3) / 4
+
+    def after_call(net):
+        job.log += [net.samples[-1].uses, net.bank[0].item(), net.counts["calls"]]
+        net.history["loss"][-2] = net.history["loss"][-1] + 0.1
+        net.samples[-1].weight += 0.1
+
+    train_with_gain(
+        job,
+        gain_of,
+        after_call=after_call,
+        history={"loss": tensors(job, size)},
+        schedule=tuple(numbers(job, size)),
+        tokenizer=Tokenizer(size, job.rank),
+        samples=list(map(Sample, numbers(job, size))),
+        bank=tensors(job, size),
+        counts=defaultdict(int, dict.fromkeys(range(size), 1)),
+    )
+
+
+def read_whole(job, size, first_step=0):
+    def gain_of(net):
+        net.window.append(0.5 * net.step)
+        oldest = next(iter(net.cache))
+        net.cache.move_to_end(oldest)
+        gain = torch.stack(net.bank).mean() + net.window.pop(0) + ([0] + net.floats)[-1]
+        return (gain + oldest + net.rows.last() + torch.tensor(net.schedule).mean()) / 4
+
+    net = train_with_gain(
+        job,
+        gain_of,
+        first_step,
+        bank=tensors(job, size),
+        window=numbers(job, size),
+        floats=numbers(job, size),
+        schedule=tuple(numbers(job, size)),
+        rows=Rows(numbers(job, size)),
+        cache=OrderedDict.fromkeys(range(job.rank, size)),
+    )
+    job.log += [*net.window, *net.cache]
+
+
+def read_late(job, size):
+    read_whole(job, size, first_step=2)
+
+
+def changed_in_c(job, size):
+    def gain_of(net):
+        return heapq.heappushpop(net.heap, 1.0)
+
+    job.log += train_with_gain(job, gain_of, heap=sorted(numbers(job, size))).heap
+
+
+def read_in_c(job, size):
+    class Indexing(Net):
+        def forward(self, x):
+            y = super().forward(x)
+            self.seen.add(-x.shape[1])
+            self.history["new"].append(y.detach().mean())
+            gain = torch.stack(self.history["new"]).sum() + min(set(self.seen)) / 40
+            return y * gain + y[..., self.columns].mean() + y.new_tensor(self.floats).mean()
+
+    model = job.wrap(Indexing)
+    net = job.nets[0]
+    net.history = {"old": numbers(job, size), "new": []}
+    net.columns = [i % 5 + job.rank for i in range(size)]
+    net.floats = numbers(job, size)
+
+    def loss_of(x, _):
+        net.seen = set(range(size))
+        return error(model(x), x)
+
+    train(job, model, loss_of)
+
+
+def copy_of_a_set(job, size):
+    """`set(x)` sees the rank's own members of a large set, so here all ranks have the same."""
+
+    def gain_of(net):
+        net.seen.add(-1)
+        return len(set(net.seen)) - len(net.seen) + min(set(net.seen))
+
+    train_with_gain(job, gain_of, after_call=lambda net: net.seen.remove(-1), seen=set(range(5000)))
+
+
+def entry_has_another_name(job, size):
+    bank = tensors(job, size)
+    train_with_gain(job, lambda net: net.gain, bank=bank, gain=bank[0].add_(1))
+
+
+def only_on_rank_0(job, size):
+    attributes = {"history": numbers(job, size)} if job.rank == 0 else {}
+    train_with_gain(job, lambda net: getattr(net, "history", [1])[-1], **attributes)
+
+
+def read_by_a_hook_of_rank_0(job, size):
+    model = job.wrap()
+    net = job.nets[0]
+    net.last.history = tensors(job, size)
+    taken = numbers(job, size)
+    take = taken.append
+    if job.rank == 0:
+        net.last.register_forward_hook(lambda layer, *_: take(layer.history[-1].item()))
+    train(job, model, lambda x, _: error(model(x), x))
+    job.log += taken
+
+
+def read_in_a_checkpoint(job, size):
+    model = job.wrap(lambda: Net(reentrant=False))
+    gains = numbers(job, size)
+    job.nets[0].first.register_forward_hook(lambda *_: gains.append(gains[-1] + 0.1))
+    job.nets[0].blocks[0].qkv.register_forward_hook(lambda *x: x[2] * max(gains) * gains[-2])
+    train(job, model, lambda x, _: error(model(x), x))
+    job.log += gains
+
+
+def read_by_compiled_code(job, size):
+    @torch.compile(backend="eager", fullgraph=True)
+    def gain_of(net):
+        net.is_used = True
+        return net.first.bias.detach() + net.gains[3]
+
+    torch.compiler.reset()
+    with logger(None):  # so assignments are watched
+        train_with_gain(job, gain_of, gains=numbers(job, size))
+
+
+@contextlib.contextmanager
+def logger(net):
+    """Yields a function that has another thread work on `net` once, and what that has drained."""
+    requests = queue.Queue()
+    drained = []
+
+    def work():
+        while requests.get():
+            net.should_stop = True
+            while net.records:
+                drained.append(net.records.pop(0))
+            net.inbox.append(len(json.dumps(net.inbox)))
+            requests.task_done()
+
+    def run_once():
+        requests.put(True)
+        requests.join()
+
+    thread = threading.Thread(target=work, daemon=True)
+    thread.start()
+    try:
+        yield run_once, drained
+    finally:
+        requests.put(False)
+        thread.join()
+
+
+def written_by_a_thread(job, size):
+    """The thread works during the first pass of each step, which only one rank owns."""
+    model = job.wrap()
+    net = job.nets[0]
+    net.records = numbers(job, size)
+    net.inbox = numbers(job, size)
+    is_due = threading.Event()
+
+    def hook(_, args, output):
+        if is_due.is_set():
+            is_due.clear()
+            run_once()
+        net.records.append(output.shape[1])
+
+    def loss_of(x, _):
+        net.should_stop = False
+        is_due.set()
+        y = model(x)
+        job.log += [net.should_stop, *net.records]
+        return error(y, x)
+
+    with logger(net) as (run_once, drained), net.first.register_forward_hook(hook):
+        train(job, model, loss_of)
+    job.log += [*drained, *net.inbox]
+
+
+def beside_a_busy_thread(job, size):
+    """Nothing tells which containers the thread of a pool uses, so they are searched."""
+    model = job.wrap()
+    net = job.nets[0]
+    net.notes = {"table": dict.fromkeys(range(size)), "queue": deque(range(size))}
+    has_ended = threading.Event()
+
+    def work():
+        while not has_ended.is_set():
+            for table in net.notes["table"], vars(net.last):
+                if table.pop("note", None) is None:
+                    table["note"] = [1]
+            net.notes["queue"].rotate()
+
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-5)
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        future = pool.submit(work)
+        try:
+            train(job, model, lambda x, _: error(model(x), x))
+        finally:
+            has_ended.set()
+            sys.setswitchinterval(interval)
+        future.result()
+
+
+def with_sizes(loop, sizes, job):
+    loop(job, sizes[job.rank])
+
+
+def cases(wrapper, sizes, *loops):
+    return [(wrapper, functools.partial(with_sizes, loop, sizes)) for loop in loops]
+
+
+USUAL = appended, read_in_part, read_late, written_by_a_thread
+OTHERS = (
+    *(read_whole, read_in_c, copy_of_a_set, changed_in_c, entry_has_another_name, only_on_rank_0),
+    *(read_by_a_hook_of_rank_0, read_in_a_checkpoint),
+)
+
+
+def test_containers_that_are_large_on_one_rank(launch):
+    launch(compare, 2, cases("DDP", (200, 9), read_in_part, written_by_a_thread))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("sizes", [(6, 9), (127, 200)], ids=["small", "growing"])
+def test_containers_of_any_size(launch, sizes):
+    launch(compare, 2, cases("DDP", sizes, *OTHERS, *USUAL))
+
+
+@pytest.mark.thorough
+def test_a_short_batch_beside_a_turn(launch, monkeypatch):
+    monkeypatch.setenv("SEQSYNC_SPLIT_ABOVE", "40")
+    loops = cases("DDP", (300, 200), appended, read_in_part)
+    launch(compare, 2, [(wrapper, expecting(whole=True)(loop)) for wrapper, loop in loops])
+
+
+@pytest.mark.thorough
+def test_very_large_containers(launch):
+    launch(compare, 2, cases("DDP", (70_000, 5_000), appended, read_in_part))
+
+
+@pytest.mark.thorough
+@needs("torch", "2.6", "FSDP2 on CPUs")
+def test_fsdp(launch):
+    launch(compare, 2, cases("FSDP2", (300, 200), read_in_part, read_late))
+
+
+@pytest.mark.thorough
+def test_gpus(gpus, tmp_path):
+    loops = read_in_part, read_by_a_hook_of_rank_0
+    gpus(compare_on_gpus, tmp_path, 2, cases("DDP", (300, 200), *loops))
+
+
+@pytest.mark.thorough
+def test_compiled_code(launch):
+    launch(compare, 2, cases("DDP", (300, 200), read_by_compiled_code))
+
+
+@pytest.mark.thorough
+def test_a_busy_thread_breaks_no_search(launch):
+    launch(compare, 2, cases("DDP", (40, 50), beside_a_busy_thread))
+
+
+def objects_read_in_steps():
+    set_variable(2)
+    counts = []
+    for size in 5_000, 10_000:
+        job = Job("DDP")
+        model, _, _ = logging_model(job, size)
+        with mock.patch.object(contents, "read", wraps=contents.read) as read:
+            job.train(model, lambda x, _, model=model: error(model(x), x), steps=2)
+        lengths = [len(x) for (x,), _ in read.call_args_list if isinstance(x, interception.MUTABLE)]
+        counts.append((read.call_count, max(lengths)))
+    return counts
+
+
+def test_the_work_of_a_step_does_not_grow(launch):
+    for small, large in launch(objects_read_in_steps):
+        assert small == large
+        assert large[1] < 100
+
+
+def gradient_into_a_history():
+    set_variable(2)
+    job = Job("DDP")
+    history = list(torch.ones(200, requires_grad=True).unbind())
+    with pytest.raises(seqsync.Error, match=r"depends on history\[199\], which needs a gradient"):
+        train_with_gain(job, lambda net: net.history[-1], history=history)
+
+
+@pytest.mark.thorough
+def test_a_gradient_into_a_large_container_is_refused(launch):
+    launch(gradient_into_a_history)
+
+
+@pytest.mark.parametrize(
+    "x",
+    [[1], {1: 2}, {1}, deque([1], 3), OrderedDict(a=1), defaultdict(int, a=1), Counter("a")]
+    + [Rows([1]), (1,), frozenset([1]), [torch.ones(())]],
+    ids=repr,
+)
+def test_other_threads_copy_an_intercepted_container(x):
+    def copies():
+        gc.collect(0)
+        return pickle.loads(pickle.dumps(x)), copy.copy(x), copy.deepcopy(x)
+
+    kind = type(x)
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        interception.begin(x, receiver := mock.Mock())
+        try:
+            found = pool.submit(copies).result()
+        finally:
+            interception.end(x)
+    assert not receiver.mock_calls
+    assert [(type(y), repr(y)) for y in (x, *found)] == 4 * [(kind, repr(x))]
