@@ -500,6 +500,15 @@ def global_hook_warning(has_other_hooks: Callable[[], bool]) -> None:
 _random_wrappers: dict[str, list[Function]] = {}  # by the name of an operator
 
 
+def generator_functions(wrappers: Mapping[str, Function]) -> None:
+    """Wraps functions of `torch.random` under both their names, which pickle needs to agree."""
+    torch = sys.modules["torch"]
+    for name, wrapper in wrappers.items():
+        wrapped = _around(getattr(torch, name), wrapper)
+        setattr(torch, name, wrapped)
+        setattr(torch.random, name, wrapped)
+
+
 def random_operators(names: Iterable[str], wrapper: Function) -> None:
     """Calls `wrapper(name, run, *args, **kwargs)` in place of the kernels of these ATen operators.
 

@@ -7,6 +7,7 @@ import re
 import sys
 import traceback
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -42,6 +43,40 @@ def with_gain(job, gain, attention_dropout=0.0):
 
 def number_of_each_rank(job):
     return with_gain(job, 1 + 0.01 * job.rank)
+
+
+def number_of_numpy(job):
+    return with_gain(job, np.float32(1 + 0.01 * job.rank))
+
+
+def with_accuracy(job, head):
+    """A choice that only a metric uses must not widen the limit of the outputs."""
+
+    class Scoring(Net):
+        def forward(self, x):
+            y = super().forward(x)
+            return head(self, y), (y.argmax(-1) == 0).float().mean()
+
+    return job.wrap(Scoring)
+
+
+def penalty_of_each_rank(job):
+    model = with_accuracy(job, lambda net, y: (y, net.last.weight.norm() * hidden()["gain"]))
+    HIDDEN["gain"] = 1 + 0.05 * job.rank
+    (y, penalty), _ = model(job.batch())
+    yield model, error(y, 1) + penalty
+
+
+def change_before_a_replay(job):
+    class Scale(torch.autograd.Function):
+        forward = staticmethod(lambda ctx, x: x * hidden()["gain"])
+        backward = staticmethod(lambda ctx, grad: grad)
+
+    model = with_accuracy(job, lambda _, y: Scale.apply(y))
+    HIDDEN["gain"] = 1.0
+    loss = job.gathered(error(model(job.batch())[0], 1))
+    HIDDEN["gain"] = 1.05
+    yield model, loss
 
 
 def number_under_attention_dropout(job):
@@ -182,6 +217,9 @@ def one_rank_skips(job):
 # A mistake, its message, and the comment on the line that the message names.
 MISTAKES = [
     (number_of_each_rank, "the ranks give different values to (__)?mul", "# reads"),
+    (number_of_numpy, "the ranks give different values to", "# reads"),
+    (penalty_of_each_rank, "the ranks give different values to the output", None),
+    (change_before_a_replay, "a repeat of the model's call gives other values to", None),
     (number_under_attention_dropout, "the ranks give different values to", "# reads"),
     (tensor_of_each_rank, "the ranks give different values to", "# reads"),
     (target_of_each_rank, "the ranks give different values to", "# adds"),

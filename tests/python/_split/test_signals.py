@@ -92,6 +92,54 @@ def test_a_handler_runs_although_no_backward_pass_comes(launch):
     launch(_without_backward)
 
 
+def _with_a_slow_owner():
+    set_variable(2)
+    signals.WAIT_SECONDS = 0.2
+    job = Job("DDP")
+    model = job.wrap()
+    job.nets[0].last.register_forward_hook(send_if_armed)
+    has_run = threading.Event()
+    signal.signal(signal.SIGUSR1, lambda *_: (dist.barrier(), has_run.set()))
+    arm()
+    loss = error(model(job.batch(50 - job.rank)), 1)
+    assert has_run.wait(120 if job.rank == 0 else 0)
+    loss.backward()
+
+
+@pytest.mark.thorough
+def test_a_rank_that_gives_up_waiting_takes_the_others_along(launch):
+    launch(_with_a_slow_owner)
+
+
+def _with_a_group_behind():
+    set_variable(2)
+    job = Job("DDP")
+    model = job.wrap()
+    store = dist.distributed_c10d._get_default_store()
+    saves = []
+    signal.signal(signal.SIGUSR1, lambda *_: saves.append(dist.barrier()))
+    job.train(model, lambda x, _: error(model(x), x), steps=2)
+    arm()
+    if job.rank >= 2:  # still loads its data
+        store.wait(["has begun"])
+        send_if_armed()
+    for is_last in False, True:
+        with job.no_sync(model, not is_last):
+            loss = error(model(job.batch()), 1)
+            send_if_armed()
+            store.set("has begun", "")
+            loss.backward()
+        assert len(saves) == is_last
+    arm()
+    send_if_armed()
+    assert len(saves) == 2  # at once, since no group has begun a step
+
+
+@pytest.mark.thorough
+def test_two_groups_run_a_handler_after_the_same_average(launch):
+    launch(_with_a_group_behind, workers=4)
+
+
 def _under_slurm(folder):
     import lightning
     from lightning.pytorch.plugins.environments import SLURMEnvironment

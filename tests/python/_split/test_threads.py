@@ -198,8 +198,24 @@ def loading_at_random(job):
     job.log += [number for _ in range(20) for number in samples.get()]
 
 
+def loading_with_seeds(job):
+    samples = queue.SimpleQueue()
+
+    def load():
+        for seed in random.seed, np.random.seed, torch.manual_seed:
+            seed(5)
+        with torch.random.fork_rng([]):
+            mixup = torch.distributions.Beta(2, 3).sample().item()
+        samples.put((random.random(), np.random.rand(), torch.rand(()).item(), mixup))
+
+    train_beside(job, job.wrap(WithoutDropout), lambda: load() or 0)
+    (numbers,) = {samples.get() for _ in range(samples.qsize())}
+    job.log += numbers
+
+
 LOOPS = (
     loading_at_random,
+    loading_with_seeds,
     saving,
     training_a_probe,
     evaluating_the_trained_model,

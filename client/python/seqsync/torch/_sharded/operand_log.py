@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running
@@ -73,9 +74,11 @@ class OperandLog:
         self.weights: set[int] = set()  # the ids of the parameters among the operands
         self.has_16_bits = False
         self.has_choices = False  # an operator has turned floats into indices or flags
+        self.trains_on_choices = False  # as a router does, and unlike an accuracy
         self.is_compiled = False  # a graph has run, whose operators are not logged
         self.has_tensor_hooks = False  # the model has registered one
         self._positions: dict[int, tuple[weakref.ref[Tensor], int, int]] = {}  # by a tensor's id
+        self._chosen = WeakIdKeyDictionary()  # the tensors that follow from such a choice
 
     def run(
         self, name: str, operands: Sequence[object], writes: bool, compute: Callable[[], T]
@@ -84,7 +87,9 @@ class OperandLog:
         frame = _caller()
         if _is_in_seqsync(frame) or _is_in_own_hook():
             return paused(compute)
-        self.add(name, () if name in _CONVERSIONS else operands, frame)
+        self._add_operands(name, () if name in _CONVERSIONS else operands, frame)
+        follows_choice = self._has_chosen(operands)
+        self.trains_on_choices |= follows_choice and writes  # through any view of the target
         result = paused(compute)
         if name in _EXPORTS:
             self._add_result(name, [result.tobytes() if isinstance(result, np.ndarray) else result])
@@ -94,6 +99,8 @@ class OperandLog:
         for x in result if isinstance(result, tuple) else [result]:
             if isinstance(x, Tensor):
                 self._note_tensor(name, operands[0] if operands else None, x, is_unlogged)
+                if follows_choice:
+                    self._note_chosen(x)
         return result
 
     def run_compiled(self, operands: Iterable[object], compute: Callable[[], T]) -> T:
@@ -109,7 +116,9 @@ class OperandLog:
             is_from_floats = isinstance(operand, Tensor) and operand.dtype.is_floating_point
             shape = tuple(x.shape) if self.has_choices and not x.is_nested else None
         is_discrete = not (dtype.is_floating_point or dtype.is_complex) or name in _ROUNDINGS
-        self.has_choices |= is_from_floats and is_discrete
+        if is_from_floats and is_discrete:
+            self.has_choices = True
+            self._note_chosen(x)
         self.has_16_bits |= dtype.is_floating_point and dtype.itemsize <= 2
         if is_unlogged:
             return
@@ -118,6 +127,21 @@ class OperandLog:
         elif shape:  # it may count the choices, as that of `nonzero` does
             self._add_result(name, [shape])
 
+    def _note_chosen(self, x: Tensor) -> None:
+        """Notes a tensor that follows from a choice."""
+        self._chosen[x] = None
+        with compat.without_subclasses():
+            # The log loses track of a plain tensor, and of one that leaves a reentrant checkpoint.
+            may_be_lost = type(x) is Tensor or not torch.is_grad_enabled()
+            may_be_hidden_state = x.dtype.is_floating_point and x.ndim > 1
+            self.trains_on_choices |= x.requires_grad or (may_be_lost and may_be_hidden_state)
+
+    def _has_chosen(self, values: Iterable[object]) -> bool:
+        if self.trains_on_choices or not self.has_choices:  # The answer would change nothing.
+            return False
+        tensors = (y for x in values for y in (x if isinstance(x, list | tuple) else [x]))
+        return any(isinstance(x, Tensor) and x in self._chosen for x in tensors)
+
     def _add_result(self, name: str, values: Iterable[object]) -> None:
         operator = self.entries[-1]
         entry = LoggedOperator(name, operator.file, operator.line, [], [], is_result=True)
@@ -125,9 +149,13 @@ class OperandLog:
         self.entries.append(entry)
 
     def add(self, name: str, operands: Iterable[object], frame: FrameType | None = None) -> None:
-        if _is_in_own_hook():
-            return
-        frame = frame or _caller(skips_seqsync=True)
+        """Records an operator whose result the log does not see, such as a custom function."""
+        if not _is_in_own_hook():
+            operands = list(operands)
+            self.trains_on_choices |= self._has_chosen(operands)
+            self._add_operands(name, operands, frame or _caller(skips_seqsync=True))
+
+    def _add_operands(self, name: str, operands: Iterable[object], frame: FrameType) -> None:
         entry = LoggedOperator(name, frame.f_code.co_filename, frame.f_lineno, [], [])
         self._describe(operands, entry)
         self.entries.append(entry)
@@ -155,7 +183,9 @@ class OperandLog:
                 entry.numbers.append(zlib.crc32(x))
             elif kind is slice:
                 self._describe((x.start, x.stop, x.step), entry)
-            elif isinstance(x, float):  # as of NumPy
+            elif isinstance(x, np.number | np.bool_):
+                entry.numbers.append(x.item())
+            elif isinstance(x, float):
                 entry.numbers.append(float(x))
 
     def _describe_tensor(self, x: Tensor, entry: LoggedOperator) -> None:

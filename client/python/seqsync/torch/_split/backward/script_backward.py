@@ -70,7 +70,7 @@ def _run(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     with phases.script_backward():
         result = _run_for_script(engine, *args, **kwargs)
     if not phases.of_process(phases.Phase.HOLDING, phases.Phase.RETURNED):
-        signals.deliver()
+        signals.end_backward()
     return result
 
 

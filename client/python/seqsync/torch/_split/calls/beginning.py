@@ -210,7 +210,9 @@ def _agree(
         fit.defers_logits,
         *cost,
     )
-    signals.postpone()  # all ranks are here at the same time
+    signals.postpone()  # all ranks of the meeting are here at the same time
+    if has_gradients and model.has_several_groups and not model.communicates:
+        signals.await_average(model.reducer.will_average())
     offers = list(map(_Offer.of, rows))
     if not _are_worth_turns(model, offers):
         return None

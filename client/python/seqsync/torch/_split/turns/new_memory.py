@@ -41,7 +41,8 @@ class _ZeroedMemory(TorchFunctionMode):
         result = func(*args, **(kwargs or {}))
         if torch.compiler.is_dynamo_compiling():  # the model has begun to compile inside this call
             return result
-        if type(result) is Tensor and func in _ALLOCATORS and operand_log.is_called_by_model():
+        is_new = type(result) is Tensor and func in _ALLOCATORS and "out" not in (kwargs or ())
+        if is_new and operand_log.is_called_by_model():
             _fill_with_zeros(result)
         return result
 

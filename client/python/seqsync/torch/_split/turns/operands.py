@@ -15,7 +15,8 @@ another index. Neither may end a run. So two logs are read in order, up to their
   kernel has caused it. Later operands may follow from that result, and are not compared.
 
 The outputs are compared in either case, by their distance, since a compiled layer or a custom
-function may read values that no log shows.
+function may read values that no log shows. The ranks of one pass gather the same shards, so their
+outputs are as near as operands. Those of a repeat have the noise of all layers.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from seqsync.errors import UnsupportedError
+from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._sharded.operand_log import LoggedOperator, OperandLog
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import Download, finish_checksums
@@ -39,8 +40,9 @@ from seqsync.torch._transport.memory import Download, finish_checksums
 # layers: in 16 bits, two attention kernels move that of a model with 30 layers by about 0.01.
 _OPERAND_LIMITS = {"float32": 1e-4, "tf32": 3e-3, "16 bits": 3e-2}
 _OUTPUT_LIMITS = {"float32": 1e-4, "tf32": 1e-2, "16 bits": 0.15}
+_SCALAR_LIMIT = 1e-5  # of a Python float, which may come from `item()` of a plain tensor
 _LIMIT_AFTER_CHOICES = 0.5  # some tokens may have taken other experts or codes
-_LEAST_OUTPUT_NORM = 0.1  # a loss near 0 may be the difference of large terms
+_LEAST_OUTPUT_NORM = 0.1  # on GPUs; a loss near 0 may be the difference of large terms
 _LARGEST = 1e9  # the minimum of a dtype in a mask must not hide its other values
 _REMEDY = "pass that value to the model as an argument, or keep it in an attribute of a module"
 
@@ -51,7 +53,8 @@ class Arithmetic:
 
     has_16_bits: bool = False
     has_choices: bool = False  # an operator turns floats into indices or flags
-    is_compiled: bool = False  # so the log may show neither
+    trains_on_choices: bool = False
+    is_compiled: bool = False  # so the log may show none of these
 
     def precision(self, device: torch.device) -> str:
         """Returns the lowest precision in which the model may compute."""
@@ -66,18 +69,20 @@ class _Entry(NamedTuple):
     """Holds an entry of the log with its values, in a form that another rank can get."""
 
     place: str  # for a message
-    text: str  # the operator, with its numbers and shapes
+    text: str  # the operator, with its integers and shapes
+    scalars: list[float]
     checksums: list[int]  # of its tensors of integers and flags
     floats: list[np.ndarray]  # a summary of each other tensor
     is_result: bool
-
-    def exact_part(self) -> tuple[str, list[int]]:
-        return self.text, self.checksums
 
     def is_near(self, other: _Entry, limit: float, least_norm: float = 0) -> bool:
         """Returns whether both have the same text, and their floats differ by at most `limit`."""
         if self.text != other.text or len(self.floats) != len(other.floats):
             return False
+        if self.scalars != other.scalars:
+            tolerance = min(limit, _SCALAR_LIMIT)
+            if not np.allclose(self.scalars, other.scalars, tolerance, atol=0, equal_nan=True):
+                return False
         pairs = zip(self.floats, other.floats, strict=True)
         return all(_are_near(x, y, limit, least_norm) for x, y in pairs)
 
@@ -100,7 +105,9 @@ class Operands:
         self._log = log
         arithmetic.has_16_bits |= log.has_16_bits or torch.is_autocast_enabled(device.type)
         arithmetic.has_choices |= log.has_choices
+        arithmetic.trains_on_choices |= log.trains_on_choices
         arithmetic.is_compiled |= log.is_compiled
+        self._least_norm = 0 if device.type == "cpu" else _LEAST_OUTPUT_NORM
         self._arithmetic = arithmetic
         self._precision = arithmetic.precision(device)
         self._on_gpu = [i for i, x in enumerate(log.summaries) if getattr(x, "is_cuda", False)]
@@ -115,11 +122,11 @@ class Operands:
         """
         changed = None
         if first and first._digest != self._digest:
-            changed = self._place_of_fault(first._record)
+            changed = self._place_of_fault(first._record, is_repeat=True)
         digests, have_changed = zip(*group.numbers(self._digest, bool(changed)), strict=True)
         if len(set(digests)) > 1:
             reference = group.objects(self._record if group.rank == 0 else None)[0]
-            if place := _first_of_group(group, self._place_of_fault(reference)):
+            if place := _first_of_group(group, self._place_of_fault(reference, is_repeat=False)):
                 raise UnsupportedError(
                     f"the ranks give different values to {place}, although they compute the same "
                     f"batch; {_REMEDY}"
@@ -131,9 +138,9 @@ class Operands:
                 f"on something that it or the script changes; {_REMEDY}"
             )
 
-    def _place_of_fault(self, other: _Record) -> str | None:
+    def _place_of_fault(self, other: _Record, is_repeat: bool) -> str | None:
         """Names the first operator or output that differs from `other` by more than noise."""
-        return self._faulty_operator(other) or self._faulty_output(other)
+        return self._faulty_operator(other) or self._faulty_output(other, is_repeat)
 
     def _faulty_operator(self, other: _Record) -> str | None:
         has_noise = False  # in an operator on plain tensors, which the log does not show
@@ -152,22 +159,42 @@ class Operands:
             has_noise = True
         return None
 
-    def _faulty_output(self, other: _Record) -> str | None:
-        own = self._record
-        steps, other_steps = ([x.exact_part() for x in each.operators] for each in (own, other))
-        has_choices = self._arithmetic.has_choices or steps != other_steps
-        limit = _LIMIT_AFTER_CHOICES if has_choices else _OUTPUT_LIMITS[self._precision]
-        if not own.trained_outputs.is_near(other.trained_outputs, limit, _LEAST_OUTPUT_NORM):
-            return own.trained_outputs.place
+    def _faulty_output(self, other: _Record, is_repeat: bool) -> str | None:
+        arithmetic = self._arithmetic
+        has_diverged = not self._has_same_operands(other)
+        limit = (_OUTPUT_LIMITS if is_repeat or has_diverged else _OPERAND_LIMITS)[self._precision]
+        may_have_flipped = has_diverged or (is_repeat and arithmetic.trains_on_choices)
+        widest = _LIMIT_AFTER_CHOICES if may_have_flipped else limit
+        mine, theirs = self._record.trained_outputs, other.trained_outputs
+        if not mine.is_near(theirs, widest, self._least_norm):
+            return mine.place
+        if not mine.is_near(theirs, _OUTPUT_LIMITS["16 bits"]):
+            warn(
+                f"two computations of one batch differ much in {mine.place}. Kernels that are not "
+                "deterministic can cause that. If instead a custom function or compiled code reads "
+                f"a value that has changed, the gradients are wrong; {_REMEDY}",
+                key="distant outputs",
+            )
         # The owner's script has the other outputs from the first pass. One flipped choice may
         # change them by any amount, as it does an accuracy.
-        has_noise = not own.trained_outputs.is_near(other.trained_outputs, 0)
-        if has_choices or has_noise or self._arithmetic.is_compiled:
+        has_noise = has_diverged or not mine.is_near(theirs, 0)
+        if has_noise or arithmetic.has_choices or arithmetic.is_compiled:
             return None
-        mine, theirs = own.other_outputs, other.other_outputs
-        if mine.checksums == theirs.checksums and mine.is_near(theirs, limit, _LEAST_OUTPUT_NORM):
+        mine, theirs = self._record.other_outputs, other.other_outputs
+        if mine.checksums == theirs.checksums and mine.is_near(theirs, limit, self._least_norm):
             return None
         return mine.place
+
+    def _has_same_operands(self, other: _Record) -> bool:
+        """Returns False if a noisy result has come back as an operand, or has chosen a branch."""
+        limit = _OPERAND_LIMITS[self._precision]
+        mine, theirs = (
+            [x for x in each.operators if not x.is_result] for each in (self._record, other)
+        )
+        if len(mine) != len(theirs):
+            return False
+        pairs = zip(mine, theirs, strict=True)
+        return all(x.checksums == y.checksums and x.is_near(y, limit) for x, y in pairs)
 
     @functools.cached_property
     def _digest(self) -> int:
@@ -197,7 +224,8 @@ class Operands:
         values = [self._values[i] for i in logged.tensors]
         return _Entry(
             place=f"{logged.name} at {logged.file}:{logged.line}",
-            text=repr((logged.name, logged.numbers)),
+            text=repr((logged.name, [float if type(x) is float else x for x in logged.numbers])),
+            scalars=[x for x in logged.numbers if type(x) is float],
             checksums=[x for x in values if isinstance(x, int)],
             floats=[x for x in values if not isinstance(x, int)],
             is_result=logged.is_result,

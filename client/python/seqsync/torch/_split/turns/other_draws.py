@@ -29,7 +29,18 @@ from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 
 # PyTorch's other functions draw through these.
-_OPERATORS = "bernoulli_ exponential_ multinomial normal_ random_ randperm uniform_".split()
+_OPERATORS = """
+    bernoulli_ binomial cauchy_ exponential_ geometric_ log_normal_ multinomial normal_ poisson
+    random_ randperm uniform_ _sample_dirichlet _standard_gamma
+""".split()
+# The functions of `torch.random`, and what each does with a generator.
+_STATE_FUNCTIONS: dict[str, Callable[..., Any]] = {
+    "manual_seed": lambda own, seed: own.manual_seed(int(seed)),
+    "seed": torch.Generator.seed,
+    "initial_seed": torch.Generator.initial_seed,
+    "get_rng_state": torch.Generator.get_state,
+    "set_rng_state": lambda own, new_state: own.set_state(new_state),
+}
 
 
 class _Diverted:
@@ -128,13 +139,13 @@ def _divert_module(module: ModuleType, *methods: Any) -> _Diverted:
         return generator.draw(lambda own: getattr(own, name)(*args, **kwargs))
 
     def look_up(name: str, function: Any) -> Any:
-        is_original = getattr(function, "__self__", None) is hidden
-        if is_original and generator.is_diverted():
+        if generator.is_diverted() and function is originals[name]:
             return functools.partial(call, name)
         return function
 
-    names = [name for name, x in vars(module).items() if getattr(x, "__self__", None) is hidden]
-    _patches.module_functions(module, names, look_up, compat.outside_graphs)
+    originals = {k: x for k, x in vars(module).items() if getattr(x, "__self__", None) is hidden}
+    originals["seed"] = module.seed  # NumPy's is a function of its own.
+    _patches.module_functions(module, originals, look_up, compat.outside_graphs)
     return generator
 
 
@@ -143,10 +154,18 @@ def _divert_torch() -> _Diverted:
     generator = _Diverted(torch.default_generator, kind.get_state, kind.set_state, kind.manual_seed)
 
     def draw(_name: str, run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        is_default = kwargs.get("generator") is None and kwargs.get("out", args[0]).is_cpu
-        if not (is_default and generator.is_diverted()):
+        if not generator.is_diverted() or not kwargs.get("out", args[0]).is_cpu:
+            return run(*args, **kwargs)
+        if isinstance(kwargs.get("generator", args[-1]), torch.Generator):
             return run(*args, **kwargs)
         return generator.draw(lambda own: run(*args, **kwargs | {"generator": own}))
 
+    def use_state(of_copy: Any, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if not generator.is_diverted():
+            return original(*args, **kwargs)
+        return generator.draw(lambda own: of_copy(own, *args, **kwargs))
+
     _patches.random_operators(_OPERATORS, draw)
+    wrappers = {name: functools.partial(use_state, x) for name, x in _STATE_FUNCTIONS.items()}
+    _patches.generator_functions(wrappers)
     return generator

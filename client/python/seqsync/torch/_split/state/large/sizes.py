@@ -16,7 +16,9 @@ from seqsync.torch._models.sending.values import CONTAINERS, is_scalar
 from seqsync.torch._split.state.large.interception import can_intercept
 
 SMALL_ENTRIES = 128  # at all levels of a container
-_SMALL_MEMBERS = 4096  # of a set, which is cheap to compare, and which `set(x)` reads unnoticed
+# Of a set, or of a container of scalars. Those are cheap to compare, and a function in C may read
+# them unnoticed, as `set(x)` and `tensor.split(x)` do.
+_SMALL_MEMBERS = 4096
 _MODEL_PARTS = 4096  # so many entries of a container that holds parts of the model are searched
 
 
@@ -27,9 +29,15 @@ def is_large(x: Any, at_any_size: bool = False) -> bool:
     if isinstance(x, set | frozenset):
         return len(x) > _SMALL_MEMBERS or (at_any_size and not any(map(_is_part_of_model, list(x))))
     entries = _first_entries(x)
-    if len(entries) <= SMALL_ENTRIES and not at_any_size:
+    if (len(entries) <= SMALL_ENTRIES or _has_few_scalars(x)) and not at_any_size:
         return False
     return len(x) > _MODEL_PARTS or not any(map(_is_part_of_model, entries))
+
+
+def _has_few_scalars(x: Any) -> bool:
+    if len(x) > _SMALL_MEMBERS:
+        return False
+    return set(map(type, _values_of(x, _SMALL_MEMBERS))).issubset(SCALARS)
 
 
 def _first_entries(x: Any) -> list[Any]:
@@ -43,10 +51,10 @@ def _first_entries(x: Any) -> list[Any]:
     return found
 
 
-def _values_of(x: Any) -> list[Any]:
+def _values_of(x: Any, most: int = SMALL_ENTRIES + 1) -> list[Any]:
     values = dict.values(x) if isinstance(x, dict) else x
     # The iterator is made and used in one call, so that no other thread can come in between.
-    return list(itertools.islice(itertools.chain(values), SMALL_ENTRIES + 1))
+    return list(itertools.islice(itertools.chain(values), most))
 
 
 def _is_part_of_model(x: Any) -> bool:
