@@ -1,9 +1,13 @@
 """A script may read or change gradients and weights amid a step, also for the first time late."""
 
+import dataclasses
+import types
+
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from transformers.utils import ModelOutput
 from turns.support import launch as launch
 
 from _split.support import Net, compare, error, expecting
@@ -102,6 +106,33 @@ def clipping_hook(job):
             job.step(model)
 
 
-@pytest.mark.parametrize("loop", [retained_hidden_states, clamped_before_backward, clipping_hook])
+@dataclasses.dataclass
+class Output(ModelOutput):
+    """It refuses `del`, and its last field makes `copy` and `pickle` fail."""
+
+    loss: torch.Tensor = None
+    hidden: torch.Tensor = None
+    more: torch.Tensor = dataclasses.field(default=None, kw_only=True)
+
+
+class WithOutput(Net):
+    def forward(self, x):
+        y = super().forward(x)
+        return Output(error(y, x), y if x.shape[1] % 2 else None, more=y.sin())
+
+
+def previous_output_on_the_model(job):
+    model = job.wrap(WithOutput)
+    state = job.nets[0].state = types.SimpleNamespace(output=None)
+    for _ in range(3):
+        state.output = model(job.batch())
+        job.backward(state.output.loss + state.output["more"].mean(), model)
+        job.step(model)
+
+
+LOOPS = retained_hidden_states, clamped_before_backward, clipping_hook, previous_output_on_the_model
+
+
+@pytest.mark.parametrize("loop", LOOPS)
 def test_the_plain_results(launch, loop):
     launch(compare, 2, [("DDP", loop)])

@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import sys
 import types
-from collections import UserDict, deque
+from collections import OrderedDict, UserDict, deque
 from collections.abc import Mapping, MutableMapping
 from typing import Any
 
@@ -159,7 +159,27 @@ def _copy_object(value: object) -> object:
     return result
 
 
+def is_model_output(value: object) -> bool:
+    """Returns whether `value` is both a dataclass and a dict, as in transformers and diffusers."""
+    return isinstance(value, OrderedDict) and dataclasses.is_dataclass(value)
+
+
+def parts_of_output(output: Any) -> tuple[type, dict[str, Any], list[Any]]:
+    return type(output), vars(output).copy(), list(output.items())
+
+
+def output_from(kind: Any, attributes: dict[str, Any], items: list[Any]) -> object:
+    """Goes around the class's own way to be copied, which fails for a keyword-only field."""
+    output = OrderedDict.__new__(kind)
+    vars(output).update(attributes)
+    for key, item in items:
+        OrderedDict.__setitem__(output, key, item)
+    return output
+
+
 def _copy_container(container: object) -> object:
+    if is_model_output(container):
+        return output_from(*parts_of_output(container))
     result = copy.copy(container)
     if isinstance(result, Mapping) and not isinstance(result, dict):
         # It keeps its items in a dict, which the copy must not share.

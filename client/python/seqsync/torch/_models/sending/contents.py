@@ -208,4 +208,14 @@ def _assign(x: Any, key: Any, value: object) -> None:
         table[key] = value
     elif key in table:
         with contextlib.suppress(KeyError):  # another thread may come first
-            del table[key]
+            _remove(table, key)
+
+
+def _remove(table: Any, key: object) -> None:
+    try:
+        del table[key]
+    except Exception:  # A subclass may forbid it, as the outputs of transformers do.
+        if not isinstance(table, dict):
+            raise
+        base: Any = OrderedDict if isinstance(table, OrderedDict) else dict
+        base.__delitem__(table, key)

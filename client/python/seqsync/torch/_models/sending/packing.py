@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
+from seqsync.torch._core import containers
 from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
 
@@ -56,6 +57,11 @@ class _Pickler(pickle.Pickler):
             self._positions[id(value)] = is_tensor, len(table)
             table.append(value)
         return self._positions[id(value)]
+
+    def reducer_override(self, value: object) -> Any:
+        if containers.is_model_output(value):
+            return containers.output_from, containers.parts_of_output(value)
+        return NotImplemented
 
 
 class _Unpickler(pickle.Unpickler):
