@@ -450,10 +450,10 @@ def memory_release(collect: Callable[[], None]) -> None:
     )
 
 
-def module_tracker(wrapper: Function) -> None:
+def module_tracker(before: Function, after: Function) -> None:
     """Wraps the hooks that `FlopCounterMode` puts on all modules, which know no sharded tensor."""
     tracker = importlib.import_module("torch.utils.module_tracker").ModuleTracker
-    framework_methods(tracker, dict.fromkeys(("_fw_pre_hook", "_fw_post_hook"), wrapper))
+    framework_methods(tracker, {"_fw_pre_hook": before, "_fw_post_hook": after})
 
 
 def cuda_graphs(are_allowed: Callable[[], bool]) -> None:

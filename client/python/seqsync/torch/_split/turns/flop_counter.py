@@ -7,7 +7,9 @@ A hook on a sharded tensor would need the other ranks, so these go on this rank'
 from __future__ import annotations
 
 import functools
+import weakref
 from collections.abc import Callable
+from typing import Any
 
 from torch import nn
 
@@ -17,12 +19,32 @@ from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.tensor import Sharded, entries
+from seqsync.torch._split import phases
+
+# The names that each tracker had inside the wrappers of a running call. A tracker forgets them at
+# the end of any backward pass, and turns may run one inside the call.
+_outer_names: weakref.WeakKeyDictionary[Any, set[str]] = weakref.WeakKeyDictionary()
 
 
 @functools.cache
 def install() -> None:
     """Patches the counter's hooks for the rest of the process."""
-    _patches.module_tracker(_on_shards)
+    _patches.module_tracker(_before_module, _after_module)
+
+
+def _before_module(hook: Callable[..., None], tracker: Any, *args: Any) -> None:
+    tracker.parents.update(_outer_names.get(tracker, ()))
+    earlier = set(tracker.parents)
+    _on_shards(hook, tracker, *args)
+    if not phases.is_busy() and not compat.in_backward():
+        _outer_names.setdefault(tracker, set()).update(tracker.parents - earlier)
+
+
+def _after_module(hook: Callable[..., None], tracker: Any, *args: Any) -> None:
+    outer = _outer_names.get(tracker, set())
+    tracker.parents.update(outer)
+    _on_shards(hook, tracker, *args)
+    outer.intersection_update(tracker.parents)
 
 
 def _on_shards(
