@@ -71,6 +71,7 @@ class _WeakHook:
             alive = reference()
             return alive(x) if alive else None
 
+        self.registered = run
         self.remove = register(run).remove
 
 
@@ -270,7 +271,8 @@ class Gradients:
             self.queued = True
             self._without_step()
         index = self._bucket_of[key]
-        if compat.last_accumulation_hook(parameter) != self._accumulated:  # it may change `.grad`
+        own_hook = self._hooks[key][-1].registered
+        if compat.last_accumulation_hook(parameter) is not own_hook:  # it may change `.grad`
             if self.group.transport.orders_buckets:
                 self._held.add(index)
             else:
