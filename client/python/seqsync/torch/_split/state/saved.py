@@ -239,7 +239,7 @@ class SavedState:
             path = self._paths.get(id(table))
             if path is None:
                 continue
-            saved = self._snapshot.saved[path]
+            saved: dict[str, Any] = self._snapshot.saved[path]
             swap.own.setdefault(path, saved.copy())[name] = value
             end = swap.end.setdefault(path, saved.copy())
             if end.get(name, Key.ABSENT) is value:

@@ -114,6 +114,6 @@ def _on_side_stream(
     if ready is None:
         return contextlib.nullcontext()
     torch.cuda.set_device(device)
-    stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+    stream = torch.cuda.Stream(device)
     stream.wait_event(ready)
     return torch.cuda.stream(stream)

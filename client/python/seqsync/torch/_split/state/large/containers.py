@@ -239,7 +239,7 @@ class LentContainer:
         for inner_path, inner in mutables_in(path, entry):
             self._turn.save(inner_path, inner, inner)
         for x in _needing_gradients(entry) if is_of_owner else ():
-            x.register_hook(functools.partial(_refuse_gradient, path))  # type: ignore[no-untyped-call]
+            x.register_hook(functools.partial(_refuse_gradient, path))
         return entry
 
     def _owners_length(self) -> int:
