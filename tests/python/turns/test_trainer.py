@@ -217,6 +217,7 @@ def test_state_teachers_and_evaluation(launch, tmp_path):
 
 
 def _with_teacher_in_a_closure(folder):
+    set_variable(2)  # before any model exists, as at Python's start
     teacher = tiny(initializer_range=0.05).eval()
 
     class Distilling(transformers.Trainer):
@@ -225,7 +226,6 @@ def _with_teacher_in_a_closure(folder):
                 target = teacher(**inputs).logits
             return (model(**inputs).logits - target).square().mean()
 
-    set_variable(2)
     arguments = transformers.TrainingArguments(folder, **SGD)
     rows = [{"input_ids": x} for x in torch.randint(3, 90, (6, 70))]
     with pytest.warns(seqsync.SeqsyncWarning, match="at first, since it is no attribute") as caught:
