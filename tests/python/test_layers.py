@@ -81,6 +81,9 @@ FOREIGN = {
     "torch._transport.watch": "_exit",
     "_launching.supervisor": "_exit",
     "run": "_exit",
+    "compare": "_asdict _replace",
+    "compare.probe._graphs": "_input_metadata _raw_saved_tensors",  # it cannot import `compat`
+    "compare.probe._names": "_hp_mapping",
     "compare.probe.recorder": "_exit",
     "_waits": "_replace",
 }

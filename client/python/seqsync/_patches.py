@@ -656,6 +656,24 @@ def training_events(
     optimizers.register_optimizer_step_post_hook(after_update)
 
 
+def optimizer_step(optimizer: Any, step: Function) -> None:
+    """Wraps a `step` of the script's own, which may never call PyTorch's hooks for optimizers.
+
+    `step` gets the original method, the optimizer and the arguments. Schedulers need a method.
+    """
+    if not getattr(optimizer.step, "hooked", False):
+        wrapped: Any = _around(optimizer.step, step)
+        wrapped.hooked = True
+        optimizer.step = MethodType(wrapped, optimizer)
+
+
+def reductions(reduce: Function) -> None:
+    """Wraps the methods with which a process group sums tensors. Their names vary by version."""
+    group_class = getattr(sys.modules["torch.distributed"], "ProcessGroup", object)
+    names = [name for name in vars(group_class) if "reduce" in name and not name.startswith("__")]
+    framework_methods(group_class, dict.fromkeys(names, reduce))
+
+
 def collective_operators(operators: Iterable[Any], notice: Callable[[Any], None]) -> object:
     """Calls `notice(args)` before each of these c10d operators, while the returned library lives.
 
@@ -706,7 +724,7 @@ def ddp_arming(reducer_class: type, is_taken_over: Callable[[object], bool]) -> 
     reducer_class.prepare_for_backward = prepare_for_backward  # type: ignore[attr-defined]
 
 
-def framework_methods(cls: type, wrappers: Mapping[str, Function]) -> None:
+def framework_methods(cls: type | ModuleType, wrappers: Mapping[str, Function]) -> None:
     """Wraps methods of DDP, FSDP2, accelerate and the like, since the script has no line for that.
 
     Each wrapper gets the original method and its arguments.

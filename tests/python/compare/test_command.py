@@ -59,12 +59,12 @@ def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place):
     (place.folder / "out/old.txt").write_text("the user's")
     output = compare("save", "--out=out", status=0)
     assert "SAME: the split run has the plain run's weights in 3 steps" in output
+    assert "up to rounding in float32. But the variable does not help here" in output
     assert "split run: step 3 of 3" in output and "second plain run" not in output
     assert "1 0.001, 0.002 2 batches, same" in output
     assert "Sequential: 6 of 6 batches were split, with 100% of the FLOPs" in output
-    assert "such as in the working folder and out" in output
     assert "plain run: has written out/step-1.txt, out/step-2.txt, out/step-3.txt" in output
-    assert len(list(place.folder.glob("out/*"))) == 4
+    assert [x.read_text() for x in place.folder.glob("out/step-*")] == ["a checkpoint"] * 3
 
     report = report_in(place)
     assert (report["verdict"], report["ranks"], report["gpus"]) == ("same", 2, [])
@@ -72,6 +72,7 @@ def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place):
     plain, split = report["runs"]
     assert plain["peak_bytes"] > 0 and split["step_seconds"] > 0
     assert [0 < step["gradient_difference"] < 1e-5 for step in split["steps"]] == [True] * 3
+    assert split["steps"][0]["worst_tensor"]["name"] in output and report["saves_memory"] is False
     assert not re.search("/|trainer|a-secret", json.dumps(report))
 
 
@@ -105,8 +106,28 @@ def test_other_ways_to_train_are_the_same(compare, place, kind):
 
 @pytest.mark.slow
 @pytest.mark.thorough
-def test_other_dropout_masks_leave_it_undecided(compare):
-    assert "UNDECIDED: dropout draws other masks" in compare("dropout", status=2)
+def test_other_dropout_masks_lead_to_runs_without_dropout(compare, place):
+    assert "This is with dropout turned off" in compare("dropout", status=0)
+    report = report_in(place)
+    assert [run["name"] for run in report["runs"]] == ["plain run", "split run"]
+    assert report["judged_runs"][1]["steps"][0]["gradient_difference"] < 1e-5
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "options, status, pattern",
+    [
+        ("own-step compress", 0, "in 3 steps, up to rounding in bfloat16"),
+        ("no-step", 2, "step 3 of 3 .* without calling `step`"),
+        ("cache", 0, "has read latents.*The second plain run is the reference"),
+        ("cache scale", 1, "third plain run.*the scale differs"),
+        ("resume", 2, "the split run seems to have resumed.* last.pt$"),
+    ],
+    ids=["own-step", "no-step", "cache", "cache-and-fault", "resume"],
+)
+def test_habits_of_trainers(compare, options, status, pattern):
+    assert re.search(pattern, compare(*options.split(), status=status))
 
 
 @pytest.mark.slow
@@ -127,6 +148,8 @@ def test_gpus_and_their_links_are_reported(start, finish, place):
     report = report_in(place)
     assert ["H100" in name for name in report["gpus"]] == [True, True]
     assert report["link_bytes_per_second"]["local"] > 0
+    plain, split = report["runs"]
+    assert split["peak_bytes"] < plain["peak_bytes"] + (32 << 20)  # the links' probe takes 64 MiB
     assert report["versions"].keys() >= {"cuda", "nccl"}
 
 

@@ -11,7 +11,7 @@ import torch
 from seqsync.compare import files, report
 from seqsync.compare.probe.checksums import checksum
 from seqsync.compare.probe.projection import project
-from seqsync.compare.records import RankRecord, SplitModel, StepOfRank
+from seqsync.compare.records import PeakPhase, RankRecord, SplitModel, StepOfRank
 from seqsync.compare.runs import CommandRun, Ending
 from seqsync.compare.verdict import VerdictKind, judge
 
@@ -118,6 +118,21 @@ def test_bfloat16_may_round_more_but_not_hide_a_scale():
 def test_the_table_shows_a_scale_that_clipping_hides():
     runs = [run(), run(times(2, "norms"))]
     assert "0.0e+00, before clipping 1.0e+00" in report.text(judge(*runs), runs)
+
+
+@pytest.mark.parametrize(
+    "mebibytes, phase, text",
+    [
+        (512, PeakPhase.FORWARD, "falls to 0.50"),
+        (1024, PeakPhase.START, "1.00 times the plain run's. It is reached before training"),
+        (1000, PeakPhase.UPDATE, "optimizer's step, which has no activations"),
+        (1434, PeakPhase.BACKWARD, "does not help here: the peak of memory is 1.40 times"),
+    ],
+)
+def test_the_verdict_says_whether_the_peak_falls(mebibytes, phase, text):
+    runs = [run(), run()]
+    vars(runs[1].ranks[0]).update(peak_bytes=mebibytes << 20, peak_phase=phase)
+    assert text in report.as_json(judge(*runs), runs, 2)["reason"]
 
 
 def test_float16_may_skip_other_steps():

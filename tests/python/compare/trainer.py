@@ -9,12 +9,14 @@ import os
 import signal
 import sys
 import tempfile
+import threading
 import time
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.nn import functional as F
 from torch.utils.data import DataLoader
 
@@ -39,6 +41,26 @@ class Layer(nn.Module):
         dropout = 0.2 if "dropout" in OPTIONS else 0
         mixed = F.scaled_dot_product_attention(q, k, v, dropout_p=dropout)
         return x + self.out(mixed.transpose(1, 2).flatten(2)).tanh()
+
+
+def descend(model):
+    for weight in model.parameters():
+        weight.data -= 0.1 * weight.grad
+
+
+def save_slowly(number):
+    with Path("out", f"step-{number}.txt").open("w") as file:
+        time.sleep(2)  # a slow disk; the ranks go on meanwhile
+        file.write("a checkpoint")
+
+
+def read_earlier_runs(model, rank):
+    if "cache" in OPTIONS:
+        if not os.path.exists(f"latents-{rank}.pt"):
+            torch.save(torch.randn(5), f"latents-{rank}.pt")
+        torch.load(f"latents-{rank}.pt")
+    if "resume" in OPTIONS and os.path.exists("last.pt"):
+        model.load_state_dict(torch.load("last.pt"))
 
 
 def wrapped(model):
@@ -72,6 +94,10 @@ def wrapped(model):
         model = Accelerator(cpu=True).prepare_model(model, evaluation_mode=True)  # without DDP
     elif "fsdp" not in OPTIONS:
         model = nn.parallel.DistributedDataParallel(model)
+    if "compress" in OPTIONS:
+        model.register_comm_hook(None, lambda state, bucket: bf16_compress_hook(state, bucket))
+    if "own-step" in OPTIONS:
+        optimizer.step = lambda: descend(trained)
 
     def step():
         if "lora" in OPTIONS:
@@ -79,7 +105,7 @@ def wrapped(model):
                 dist.all_reduce(weight.grad)
         if "clip" in OPTIONS:
             nn.utils.clip_grad_norm_(trained.parameters(), 1e-3)
-        optimizer.step()
+        descend(trained) if "no-step" in OPTIONS else optimizer.step()
         optimizer.zero_grad()
 
     return model, torch.Tensor.backward, step
@@ -90,6 +116,8 @@ def train(rank):
         torch.cuda.set_device(rank)
     # Nothing sets a seed, so the runs are equal only if seqsync-compare does.
     model, backward, step = wrapped(nn.Sequential(Layer(), Layer()).to(DEVICE))
+    read_earlier_runs(model, rank)
+    encoder = nn.Linear(WIDTH, WIDTH).bfloat16().requires_grad_(False)  # It must not raise a limit.
     torch.rand(rank + 1)
     samples = [torch.randn(1, 64 + 11 * n + 7 * rank, WIDTH) for n in range(10)]
     if is_planted("sample") and rank == 1:
@@ -97,15 +125,17 @@ def train(rank):
     if "memory" in OPTIONS and not IS_SPLIT:
         torch.empty(1 << 60, dtype=torch.uint8)
     for number, x in enumerate(DataLoader(samples, batch_size=None), 1):
-        x = x.to(DEVICE)
+        x = encoder(x.bfloat16()).float().to(DEVICE)
         with torch.autocast(DEVICE, torch.bfloat16, enabled="bf16" in OPTIONS):
             loss = (model(x) - x.flip(1)).square().mean()
         backward(2 * loss if is_planted("scale") else loss)
         if number % 2 == 0 or not is_planted("steps"):
             step()
         if "save" in OPTIONS and rank == 0:
-            time.sleep(0.5)  # a slow disk; the other rank goes on meanwhile
-            Path("out", f"step-{number}.txt").write_text("a checkpoint")
+            time.sleep(0.5)  # to gather the weights; the other rank goes on meanwhile
+            threading.Thread(target=save_slowly, args=[number]).start()
+        if "resume" in OPTIONS and rank == 0:
+            torch.save(model.state_dict(), "last.pt")
         if "hang" in OPTIONS:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
             signal.pause()

@@ -2,12 +2,16 @@
 
 The command's process imports no PyTorch:
 
-    command.py    the options, and the order of the runs
-    runs.py       starts one run, follows it, and ends all its processes
-    files.py      finds the files that a run has written
-    measures.py   the differences, times and peaks of runs
-    verdict.py    tells rounding from a fault, and names the fault
-    report.py     the table, and the JSON of --report
+    command.py     the options, and the order of the runs
+    runs.py        starts one run, and follows it to its end
+    _processes.py  finds and ends the processes of a run
+    _guard/        keeps a run from harming the files that existed before it
+    files.py       finds the files that a run has written, if the guard is off
+    measures.py    the differences, times and peaks of runs
+    _tensors.py    the differences of single tensors
+    verdict.py     tells rounding from a fault, and names the fault
+    _benefit.py    says whether the peak of memory has fallen, or why not
+    report.py      the table, and the JSON of --report
 
 In each process of a run, seqsync.pth starts `probe/`. Every rank writes what it sees to a file, in
 the format of `records.py`. The manual page is deploy/man/seqsync-compare.1.

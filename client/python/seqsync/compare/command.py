@@ -13,12 +13,12 @@ import shutil
 import signal
 import sys
 import tempfile
-import time
 import traceback
 from pathlib import Path
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from seqsync.compare import files, measures, report, verdict
+from seqsync.compare._guard.guard import CannotGuardError
 from seqsync.compare.runs import CommandRun, Ending, Runner
 from seqsync.compare.verdict import RunVerdict, VerdictKind
 
@@ -35,7 +35,7 @@ class _Parser(argparse.ArgumentParser):
 def _parse(arguments: list[str]) -> argparse.Namespace:
     parser = _Parser(
         prog="seqsync-compare",
-        usage="%(prog)s --split N [--steps K] [--report FILE] [--timeout SECONDS] -- COMMAND ...",
+        usage="%(prog)s --split N [OPTION ...] -- COMMAND ...",
         description=__doc__,
         epilog="example: seqsync-compare --split 4 -- torchrun --nproc-per-node 4 train.py",
     )
@@ -49,6 +49,14 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
         default=3600,
         metavar="SECONDS",
         help="end a run that makes no step for so long (default: 3600)",
+    )
+    add(
+        "--overwrite",
+        type=lambda text: Path(text).expanduser().resolve(),
+        action="append",
+        default=[],
+        metavar="PATH",
+        help="let the command overwrite or remove this file, or all in this folder; repeatable",
     )
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="with its launcher")
     options = parser.parse_args(arguments)
@@ -85,20 +93,16 @@ def _say(text: str) -> None:
     print(f"seqsync-compare: {text}", file=sys.stderr, flush=True)
 
 
-def _announce(options: argparse.Namespace) -> None:
-    _say(f"runs the command 2 or 3 times, and ends each run after {options.steps} steps")
-    places = "the working folder"
-    if folders := files.named_folders(options.command):
-        places += f" and {files.listed(folders)}"
-    _say(f"the command may write, replace or resume from files as usual, such as in {places}")
-
-
-def _run(runner: Runner, name: str, split: int | None) -> CommandRun:
-    started = time.time()
-    run = runner.run(name, split)
-    changed = files.written_since(runner.command, started)
-    if written := [path for path in changed if not path.is_relative_to(runner.folder.resolve())]:
-        _say(f"{name}: has written {files.listed(written)}, and perhaps files in other folders")
+def _run(runner: Runner, name: str, split: int | None, has_dropout: bool) -> CommandRun:
+    if not has_dropout:
+        name += " without dropout"
+    run = runner.run(name, split, has_dropout)
+    if run.written and runner.is_guarded:
+        _say(f"{name}: has written {files.listed(run.written)}")
+    elif run.written:
+        _say(f"{name}: it or another process has written {files.listed(run.written)}")
+    if run.read:
+        _say(f"{name}: has read {files.listed(run.read)}, which an earlier run had written")
     if not run.is_complete:
         _say(f"{name}: {run.ending.value}")
     if run.ending in (Ending.FAILED, Ending.TIMED_OUT):
@@ -115,20 +119,58 @@ def _cause(output: str) -> str:
     return "\n".join(f"  | {line}" for line in output.splitlines()[-_SHOWN_LINES:])
 
 
-def _compare(runner: Runner, split: int) -> tuple[RunVerdict, list[CommandRun]]:
-    plain = _run(runner, "plain run", None)
-    if obstacle := verdict.obstacle_of_plain_run(plain):
-        return obstacle, [plain]
-    if (ranks := measures.world_size(plain)) % split:
-        reason = f"--split is {split}, but must divide the number of the command's ranks, {ranks}"
-        if ranks == 1:
-            reason += ". Use a launcher, and on CPUs set ACCELERATE_USE_CPU=true"
-        return RunVerdict(VerdictKind.UNDECIDED, reason), [plain]
-    runs = [plain, _run(runner, "split run", split)]
-    if verdict.judge(*runs).needs_second_run:
-        _say("the runs differ, so a second plain run shows how much the command differs by itself")
-        runs.append(_run(runner, "second plain run", None))
-    return verdict.judge(*runs), runs
+class _Outcome(NamedTuple):
+    verdict: RunVerdict
+    runs: list[CommandRun]  # the first plain run, and any split run and second plain run
+    judged: list[CommandRun]  # the runs in those three roles on which the verdict rests
+
+
+def _compare(runner: Runner, split: int, has_dropout: bool = True) -> _Outcome:
+    plain = _run(runner, "plain run", None, has_dropout)
+    if obstacle := verdict.obstacle_of_plain_run(plain) or _obstacle_of_ranks(plain, split):
+        return _Outcome(obstacle, [plain], [plain])
+    runs = [plain, _run(runner, "split run", split, has_dropout)]
+    outcome = _Outcome(verdict.judge(*runs), runs, runs)
+    if outcome.verdict.needs_second_run:
+        outcome = _with_second_run(runner, *runs)
+    if outcome.verdict.has_other_masks and has_dropout:
+        _say("dropout draws other masks in the split run, so both runs are repeated without it")
+        repeated = _compare(runner, split, has_dropout=False)
+        if all(run.ending is not Ending.FAILED for run in repeated.judged):
+            return repeated._replace(runs=outcome.runs)
+    return outcome
+
+
+def _obstacle_of_ranks(plain: CommandRun, split: int) -> RunVerdict | None:
+    ranks = measures.world_size(plain)
+    if ranks % split == 0:
+        return None
+    reason = f"--split is {split}, but must divide the number of the command's ranks, {ranks}"
+    if ranks == 1:
+        reason += ". Use a launcher"
+        if any("accelerate" in x.versions and not x.gpu for x in plain.ranks.values()):
+            reason += ", and on CPUs set ACCELERATE_USE_CPU=true"
+    return RunVerdict(VerdictKind.UNDECIDED, reason)
+
+
+def _with_second_run(runner: Runner, plain: CommandRun, split: CommandRun) -> _Outcome:
+    _say("the runs differ, so a second plain run shows how much the command differs by itself")
+    second = _run(runner, "second plain run", None, plain.has_dropout)
+    runs = [plain, split, second]
+    outcome = _Outcome(verdict.judge(*runs), runs, runs)
+    if outcome.verdict.kind is VerdictKind.DIFFERENT or not second.is_complete or not second.steps:
+        return outcome
+    # The first run may have filled a cache, and drawn random numbers for that.
+    judged = [second, split]
+    later = verdict.judge(*judged)
+    is_undecided = outcome.verdict.kind is VerdictKind.UNDECIDED
+    if is_undecided and later.needs_second_run and second.read and verdict.begin_alike(*judged):
+        _say("the first run may have filled a cache, so a third plain run takes its place")
+        judged.append(_run(runner, "third plain run", None, plain.has_dropout))
+        later = verdict.judge(*judged)
+    elif later.kind is not VerdictKind.SAME and not (is_undecided and later.has_other_masks):
+        return outcome
+    return _Outcome(later._replace(files=later.files or tuple(second.read)), runs, judged)
 
 
 def _exit_on(number: int, _frame: object) -> NoReturn:
@@ -151,20 +193,30 @@ def _main(options: argparse.Namespace) -> int:
     for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
         if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, _exit_on)
-    _announce(options)
+    _say(f"runs the command at least twice, and ends each run after {options.steps} steps")
     folder = Path(tempfile.mkdtemp(prefix="seqsync-compare-"))
-    runner = Runner(options.command, options.steps, options.timeout, folder, _say)
+    runner = Runner(
+        options.command, options.steps, options.timeout, folder, _say, options.overwrite
+    )
     keeps_output = False
     try:
-        result, runs = _compare(runner, options.split)
-        keeps_output = result.kind is not VerdictKind.SAME
+        result, runs, judged = _compare(runner, options.split)
+        keeps_output = result.kind is not VerdictKind.SAME or runner.holds_files
+    except CannotGuardError as error:
+        runs = judged = [CommandRun("plain run", Ending.REFUSED, {})]
+        result = RunVerdict(
+            VerdictKind.UNDECIDED,
+            f"your files cannot be protected on this system ({error}), which needs the seccomp "
+            "filters of Linux 5.5. Give the command a new output folder, and turn the protection "
+            "off with --overwrite for the root folder",
+        )
     finally:
-        if not keeps_output:
+        if not keeps_output and not runner.holds_files:
             shutil.rmtree(folder, ignore_errors=True)
     if keeps_output:
         _say(f"the output of each run is in {folder}/*/output.txt")
-    print(f"\n{report.text(result, runs)}")
+    print(f"\n{report.text(result, runs, judged)}")
     if options.report:
-        contents = report.as_json(result, runs, options.split)
+        contents = report.as_json(result, runs, options.split, judged)
         options.report.write_text(json.dumps(contents, indent=1) + "\n")
     return result.kind

@@ -89,6 +89,19 @@ def precision(run: CommandRun) -> str:
     return min(found, key=PRECISIONS.index, default="float32")
 
 
+def rounding_precision(*runs: CommandRun) -> str:
+    """Returns the lowest precision in which a plain and a split run may round differently."""
+    found = {x.rounding_precision or x.precision for run in runs for x in run.ranks.values()}
+    return min(found, key=PRECISIONS.index, default="float32")
+
+
+def size_text(count: int) -> str:
+    for unit, shift in ("GiB", 30), ("MiB", 20), ("KiB", 10):
+        if count >= 1000 << (shift - 10):
+            return f"{count / (1 << shift):.3g} {unit}"
+    return f"{count} bytes"
+
+
 def peak_bytes(run: CommandRun) -> int | None:
     """A run that has ended early has not reached its peak."""
     peaks = [record.peak_bytes for record in run.ranks.values()]

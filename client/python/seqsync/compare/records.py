@@ -7,7 +7,9 @@ import json
 import os
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import numpy as np
 
 REQUEST_VARIABLE = "_SEQSYNC_COMPARE"  # seqsync.pth has this name too
 PROBE_MARK = "has-probe"  # a file, which says that some process of the run is being watched
@@ -19,6 +21,7 @@ class ProbeRequest(NamedTuple):
     folder: str  # for the records
     steps: int
     pid: int  # of seqsync-compare
+    has_dropout: bool = True  # or else the probe turns it off
 
     def encoded(self) -> str:
         return json.dumps(self)
@@ -57,6 +60,15 @@ class SplitModel:
     has_other_masks: bool  # of dropout
 
 
+class PeakPhase:
+    """Says when a rank has reached its peak of memory, in the words of the verdict."""
+
+    START = "before training"
+    FORWARD = "in the forward pass, or between two steps"
+    BACKWARD = "in the backward pass"
+    UPDATE = "in the optimizer's step"
+
+
 @dataclass
 class RankRecord:
     rank: int
@@ -72,6 +84,12 @@ class RankRecord:
     models: list[SplitModel] = field(default_factory=list)
     steps: list[StepOfRank] = field(default_factory=list)
     has_stopped: bool = False  # it has made the requested steps, and waits to be ended
+    # The lowest precision in which the runs may round differently. A plain run gives that of its
+    # gradients, and a split run that of the models which it has split.
+    rounding_precision: str | None = None
+    peak_phase: str = PeakPhase.FORWARD
+    forward_bytes: int = 0  # in use when a backward pass begins
+    resting_bytes: int = 0  # in use after a step
 
     def write(self, folder: str) -> None:
         """Renames the file into place, since the command reads it at any time."""
@@ -89,3 +107,40 @@ def read_all(folder: Path) -> dict[int, RankRecord]:
         fields["models"] = [SplitModel(**model) for model in fields["models"]]
         records.append(RankRecord(**fields))
     return {record.rank: record for record in sorted(records, key=lambda x: x.rank)}
+
+
+class Update(NamedTuple):
+    """Identifies one call of an optimizer. All three count from 0."""
+
+    rank: int
+    step: int
+    number: int  # within the step
+
+
+class TensorsOfUpdate(NamedTuple):
+    """Holds the gradient of each tensor. It is too large for a record, which is read so often."""
+
+    names: list[str]
+    sizes: list[int]
+    projections: Any  # an array with a row for each tensor
+
+    def write(self, folder: str, update: Update) -> None:
+        path = _path_of(Path(folder), update)
+        np.save(path.with_suffix(".npy"), self.projections)
+        path.write_text(json.dumps([self.names, self.sizes]))
+
+
+def read_tensors(folder: Path, ranks: dict[int, RankRecord]) -> dict[Update, TensorsOfUpdate]:
+    tensors = {}
+    for rank, record in ranks.items():
+        for index, step in enumerate(record.steps):
+            for number in range(step.updates):
+                update = Update(rank, index, number)
+                path = _path_of(folder, update)
+                names, sizes = json.loads(path.read_text())
+                tensors[update] = TensorsOfUpdate(names, sizes, np.load(path.with_suffix(".npy")))
+    return tensors
+
+
+def _path_of(folder: Path, update: Update) -> Path:
+    return folder / f"tensors-{update.rank}-{update.step}-{update.number}.json"

@@ -10,25 +10,60 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import seqsync
-from seqsync.compare import measures
-from seqsync.compare.measures import StepOfRun, difference
+from seqsync.compare import _benefit, _tensors, files, measures
+from seqsync.compare.measures import StepOfRun, difference, size_text
 from seqsync.compare.records import SplitModel
 from seqsync.compare.runs import CommandRun
-from seqsync.compare.verdict import ROUNDING, RunVerdict, rates_text
+from seqsync.compare.verdict import ROUNDING, RunVerdict, VerdictKind, begin_alike, rates_text
 
 _WIDTH = 100
 _WARNINGS_MAX = 3
-_NOTABLE_RATIO = 0.9  # of the peaks
 
 
-def text(verdict: RunVerdict, runs: Sequence[CommandRun]) -> str:
-    """`runs` has the plain run, and then any split run and second plain run."""
+def text(verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[CommandRun] = ()) -> str:
+    """`runs` has the plain run, and then any split run and second plain run.
+
+    `judged` has the runs in these roles on which the verdict rests, if they are other ones.
+    """
+    judged = judged or runs
     parts = []
-    if len(runs) > 1:
-        notes = [*_split_lines(runs[1]), *_memory_lines(*runs[:2])]
-        parts = [_step_table(runs), _cost_table(*runs[:2]), notes]
-    parts.append(textwrap.wrap(f"{verdict.kind.name}: {verdict.reason}.", _WIDTH))
+    if len(judged) > 1:
+        costs = _cost_table(*_measured(runs, judged))
+        parts = [_step_table(judged), costs, list(_split_lines(judged[1]))]
+    reason = f"{verdict.kind.name}: {_reason(verdict, runs, judged)}."
+    parts.append(textwrap.wrap(reason, _WIDTH, break_long_words=False, break_on_hyphens=False))
+    if verdict.files:
+        parts[-1].append(f"  {files.listed(verdict.files)}")
     return "\n\n".join("\n".join(lines) for lines in parts if lines)
+
+
+def _measured(runs: Sequence[CommandRun], judged: Sequence[CommandRun]) -> Sequence[CommandRun]:
+    """Returns the plain and the split run whose costs count. Dropout changes memory and time."""
+    return (judged if judged[0].has_dropout else runs)[:2]
+
+
+def _reason(verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[CommandRun]) -> str:
+    """Adds to the verdict on the numbers how it was reached, and what it means for the job."""
+    sentences = [verdict.reason]
+    if not judged[0].has_dropout and not verdict.has_other_masks:
+        sentences.append(
+            "This is with dropout turned off, since the split run draws other masks, as another "
+            "seed would"
+        )
+    elif judged[0].has_dropout and judged[0] is not runs[0]:
+        cause = "the first differs from the later runs"
+        if judged[0].read and begin_alike(runs[0], judged[0]):
+            cause = "the later runs use a cache that the first has filled"
+        elif judged[0].read:
+            cause = "the later runs seem to have resumed from the first"
+        sentences.append(f"The second plain run is the reference, since {cause}")
+    if verdict.kind is VerdictKind.SAME:
+        sentences.append(_benefit.sentence(*_measured(runs, judged)))
+        sentences.append(
+            "Only these training steps were compared: not validation, sampling or checkpoints, nor "
+            "longer batches that come later"
+        )
+    return ". ".join(sentences)
 
 
 def _aligned(rows: list[list[str]]) -> list[str]:
@@ -39,6 +74,8 @@ def _aligned(rows: list[list[str]]) -> list[str]:
 def _step_table(runs: Sequence[CommandRun]) -> list[str]:
     plain, split, *second = map(measures.steps_of, runs)
     rows = [["step", "learning rate", "samples", "gradient differs by", "weight change differs by"]]
+    rows[0].append("worst tensor")
+    tensors = _tensors.TensorComparison(*runs[:2])
     for index, (a, b) in enumerate(zip(plain, split, strict=False)):
         rates = rates_text(a)
         if not measures.have_equal_rates(a, b):
@@ -53,7 +90,9 @@ def _step_table(runs: Sequence[CommandRun]) -> list[str]:
             change += f" (plain: {difference(a.change, again.change):.1e})"
         if not any(a.change) and not any(b.change):
             change = "no change"
-        rows.append([str(index + 1), rates, _samples_text(a, b), gradient, change])
+        worst = tensors.worst(index)
+        tensor = f"{worst.difference:.1e} {worst.name}" if worst and worst.difference else "-"
+        rows.append([str(index + 1), rates, _samples_text(a, b), gradient, change, tensor])
     return _aligned(rows) if len(rows) > 1 else []
 
 
@@ -100,13 +139,6 @@ def _ratio_text(plain: float | None, split: float | None) -> str:
     return f"{split / plain:.2f}" if plain and split else "-"
 
 
-def size_text(count: int) -> str:
-    for unit, shift in ("GiB", 30), ("MiB", 20), ("KiB", 10):
-        if count >= 1000 << (shift - 10):
-            return f"{count / (1 << shift):.3g} {unit}"
-    return f"{count} bytes"
-
-
 def _split_lines(split: CommandRun) -> Iterator[str]:
     for model in measures.models_of(split):
         batches = model.split_batches + model.whole_batches
@@ -123,38 +155,34 @@ def _split_lines(split: CommandRun) -> Iterator[str]:
         yield from textwrap.wrap(f"warning: {warning}", _WIDTH, subsequent_indent="  ")
 
 
-def _memory_lines(plain: CommandRun, split: CommandRun) -> list[str]:
-    before, after = measures.peak_bytes(plain), measures.peak_bytes(split)
-    if not before or not after or after < _NOTABLE_RATIO * before:
-        return []
-    text = (
-        "The split has saved little memory. Only activations shrink, and seqsync has buffers of "
-        "its own, so try longer samples."
-    )
-    return textwrap.wrap(text, _WIDTH)
-
-
-def as_json(verdict: RunVerdict, runs: Sequence[CommandRun], split: int) -> dict[str, Any]:
+def as_json(
+    verdict: RunVerdict, runs: Sequence[CommandRun], split: int, judged: Sequence[CommandRun] = ()
+) -> dict[str, Any]:
     """Users send this to others. So it has neither the command, nor its output, nor any path."""
+    judged = judged or runs
     records = [record for run in runs for record in run.ranks.values()]
     versions = {name: text for record in records for name, text in record.versions.items()}
     split_run = runs[1] if len(runs) > 1 else None
     ranks = max((run.ranks for run in runs), key=len).values()
     return {
         "verdict": verdict.kind.name.lower(),
-        "reason": verdict.reason,
+        "reason": _reason(verdict, runs, judged),
+        "saves_memory": _benefit.saves_memory(*_measured(runs, judged)) if split_run else None,
+        "rounding_precision": measures.rounding_precision(*judged) if records else None,
         "split": split,
         "ranks": len(ranks),
         "versions": {"seqsync": seqsync.__version__, **versions},
         "gpus": [record.gpu for record in ranks if record.gpu],
         "link_bytes_per_second": {k: v for x in records for k, v in x.links.items()},
         "runs": [_run_json(run, runs[0]) for run in runs],
+        "judged_runs": [_run_json(run, judged[0]) for run in judged],
         "models": list(map(_model_json, measures.models_of(split_run) if split_run else [])),
     }
 
 
 def _run_json(run: CommandRun, plain: CommandRun) -> dict[str, Any]:
     references = [] if run is plain else measures.steps_of(plain)
+    tensors = _tensors.TensorComparison(plain, run)
     steps = []
     for index, step in enumerate(measures.steps_of(run)):
         row: dict[str, Any] = {
@@ -168,6 +196,8 @@ def _run_json(run: CommandRun, plain: CommandRun) -> dict[str, Any]:
             row["same_samples"] = step.checksums == reference.checksums if step.batches else None
             row["gradient_difference"] = _finite(difference(reference.gradient, step.gradient))
             row["change_difference"] = _finite(difference(reference.change, step.change))
+            worst = tensors.worst(index)
+            row["worst_tensor"] = worst and worst._asdict()
         steps.append(row)
     reserved = [x.reserved_bytes for x in run.ranks.values() if x.reserved_bytes]
     return {

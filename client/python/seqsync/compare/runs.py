@@ -3,30 +3,31 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import enum
+import functools
 import os
 import re
-import signal
 import subprocess
 import time
-from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from seqsync import _option_variables
-from seqsync.compare import records
-from seqsync.compare.records import ProbeRequest, RankRecord
+from seqsync.compare import _processes, files, records
+from seqsync.compare._guard import reads
+from seqsync.compare._guard.copies import Copies
+from seqsync.compare._guard.guard import Created, Guard, Refusal
+from seqsync.compare._guard.saves import SaveWatch, written_mebibytes
+from seqsync.compare.records import ProbeRequest, RankRecord, TensorsOfUpdate, Update
 
 _POLL_SECONDS = 0.2
 _NOTICE_SECONDS = 60  # between two lines of progress
 # Once a rank has stopped, another may still be in its step, save a checkpoint, or wait for it.
 _LATE_RANK_SECONDS = 300  # without a sign of life, if some rank lacks a part of the last step
 _WAITING_RANK_SECONDS = 5  # likewise, if none does
-_TERMINATION_SECONDS = 10  # between SIGTERM and SIGKILL, and again after SIGKILL
 _LOG_BYTES_READ = 1 << 20  # from the end of the command's output
-_PR_SET_CHILD_SUBREAPER = 36
 _OUT_OF_MEMORY = re.compile(
     r"MemoryError|(CUDA|HIP)( error:)? out of memory|DefaultCPUAllocator: (can't|not enough)"
 )
@@ -38,6 +39,7 @@ class Ending(enum.Enum):
     OUT_OF_MEMORY = "out of memory"
     FAILED = "failed"
     TIMED_OUT = "timed out"
+    REFUSED = "stopped to protect a file"
 
 
 @dataclass
@@ -46,6 +48,12 @@ class CommandRun:
     ending: Ending
     ranks: dict[int, RankRecord]
     output: str = ""  # the end of what the command has printed
+    tensors: dict[Update, TensorsOfUpdate] = field(default_factory=dict)
+    has_probe: bool = False  # a Python with seqsync has imported PyTorch
+    has_dropout: bool = True  # or else the probe has turned it off
+    written: list[Path] = field(default_factory=list)  # and left
+    read: list[Path] = field(default_factory=list)  # of the files that earlier runs have written
+    refusal: Refusal | None = None
 
     @property
     def steps(self) -> int:
@@ -64,42 +72,103 @@ class Runner:
     timeout: float  # seconds without a new step
     folder: Path
     say: Callable[[str], None]
+    overwritable: Sequence[Path] = ()  # the root folder turns the guard off
+    holds_files: bool = False  # `folder` has the only copy of some file of the user's
+    _created: Created = field(default_factory=Created)
+    _written: list[Path] = field(default_factory=list)
 
-    def run(self, name: str, split: int | None) -> CommandRun:
+    def run(self, name: str, split: int | None, has_dropout: bool = True) -> CommandRun:
         """Runs the command with SEQSYNC_SPLIT set to `split`, or without seqsync's variables."""
         folder = self.folder / name.replace(" ", "-")
         folder.mkdir()
-        log = folder / "output.txt"
-        request = ProbeRequest(str(folder), self.steps, os.getpid())
+        request = ProbeRequest(str(folder), self.steps, os.getpid(), has_dropout)
+        guard = Guard(folder, self._created, self.overwritable)
         kills_before = _kills_for_memory()
-        others = _descendants()  # such as a shell's `tee`, which this process has inherited
-        _adopt_orphans()
-        self.say(f"{name}: starting; its output goes to {log}")
+        started = time.time()
+        self.say(f"{name}: starting; its output goes to {folder / 'output.txt'}")
+        with reads.watching(self._written) as read:
+            ending = self._run_to_end(name, folder, _environment(request, split), guard)
+        ranks = records.read_all(folder)
+        run = CommandRun(name, ending, ranks, _end_of(folder / "output.txt"))
+        run.tensors = records.read_tensors(folder, ranks)
+        run.has_probe = (folder / records.PROBE_MARK).exists()
+        run.has_dropout = has_dropout
+        run.read = read
+        run.written = self._written_files(guard, started)
+        self._written += run.written
+        was_killed = _kills_for_memory() > kills_before
+        if ending is Ending.REFUSED:
+            run.refusal = guard.refusals[0]
+        elif not run.is_complete and (was_killed or _OUT_OF_MEMORY.search(run.output)):
+            run.ending = Ending.OUT_OF_MEMORY
+        return run
+
+    @property
+    def is_guarded(self) -> bool:
+        return Path("/") not in self.overwritable
+
+    def _run_to_end(
+        self, name: str, folder: Path, environment: dict[str, str], guard: Guard
+    ) -> Ending:
+        others = _processes.descendants()  # such as a shell's `tee`, which this process inherits
+        _processes.adopt_orphans()
+        saves = SaveWatch(lambda: _processes.descendants(others))
         try:
-            with log.open("wb") as output:
-                process = subprocess.Popen(
+            with (folder / "output.txt").open("ab") as output:
+                launch: Callable[[], Any] = functools.partial(
+                    subprocess.Popen,
                     self.command,
-                    env=_environment(request, split),
+                    env=environment,
                     stdin=subprocess.DEVNULL,
                     stdout=output,
                     stderr=subprocess.STDOUT,
                     start_new_session=True,  # Ctrl-C reaches only this process
                 )
-            ending = self._follow(name, process, folder)
+                process = guard.start(launch) if self.is_guarded else launch()
+            ending = self._follow(name, process, folder, guard, saves)
+            stopped = [x.pid for x in records.read_all(folder).values() if x.has_stopped]
+            if still_open := saves.wait(stopped, self.timeout):
+                self.say(f"{name}: is ended while it still has {files.listed(still_open)} open")
+            return Ending.REFUSED if guard.refusals else ending
         finally:
-            ranks = [record.pid for record in records.read_all(folder).values()]
-            _end_all_processes(ranks, spared=others)
-        run = CommandRun(name, ending, records.read_all(folder), _end_of(log))
-        was_killed = _kills_for_memory() > kills_before
-        if not run.is_complete and (was_killed or _OUT_OF_MEMORY.search(run.output)):
-            run.ending = Ending.OUT_OF_MEMORY
-        return run
+            with _processes.uninterrupted():
+                # Ranks get no SIGTERM, on which trainers save a checkpoint.
+                ranks = [record.pid for record in records.read_all(folder).values()]
+                _processes.end_all([*ranks, *(x.thread for x in guard.refusals)], spared=others)
+                guard.close()
+                self._restore(name, guard.copies)
 
-    def _follow(self, name: str, process: subprocess.Popen[bytes], folder: Path) -> Ending:
+    def _restore(self, name: str, copies: Copies) -> None:
+        self.holds_files |= bool(copies.changed())
+        if restored := copies.restore():
+            self.say(f"{name}: has replaced or removed {files.listed(restored)}; all are back now")
+        if copies.new_files.exists():
+            self.say(f"{name}: what it had written in their place is in {copies.new_files}")
+        if changed := copies.changed():
+            place = f"the old contents are in {copies.old_files}"
+            self.say(f"{name}: has changed {files.listed(changed)}; {place}")
+
+    def _written_files(self, guard: Guard, started: float) -> list[Path]:
+        """Returns those in the working folder and in named folders first."""
+        found = guard.written() if self.is_guarded else files.written_since(self.command, started)
+        found = [path for path in found if not path.is_relative_to(self.folder.resolve())]
+        folders = [Path.cwd(), *files.named_folders(self.command)]
+        return sorted(found, key=lambda path: (not any(map(path.is_relative_to, folders)), path))
+
+    def _follow(
+        self,
+        name: str,
+        process: subprocess.Popen[bytes],
+        folder: Path,
+        guard: Guard,
+        saves: SaveWatch,
+    ) -> Ending:
         started = last_step = last_notice = last_activity = time.monotonic()
         shown = 0
         activity: object = None
-        while True:
+        while not guard.refusals:
+            if not shown:
+                saves.note_logs(lambda: bool(records.read_all(folder)))
             status = process.poll()  # before the records, which are then final
             ranks = records.read_all(folder)
             now = time.monotonic()
@@ -110,7 +179,7 @@ class Runner:
                 self.say(f"{name}: {_waiting_text(folder, shown)} after {now - started:.0f} s")
                 last_notice = now
             previous = activity
-            activity = ranks, [_written_mebibytes(record.pid) for record in ranks.values()]
+            activity = ranks, [written_mebibytes(record.pid) for record in ranks.values()]
             if activity != previous:
                 last_activity = now
             if status is not None and not self._have_all_steps(ranks):
@@ -120,6 +189,7 @@ class Runner:
             if now > last_step + self.timeout:
                 return Ending.TIMED_OUT
             time.sleep(_POLL_SECONDS)
+        return Ending.REFUSED
 
     def _has_come_to_rest(self, ranks: dict[int, RankRecord], quiet_seconds: float) -> bool:
         """A rank never stops if it first waits for one that has."""
@@ -148,13 +218,6 @@ def _steps_of(ranks: dict[int, RankRecord]) -> int:
     return max((len(record.steps) for record in ranks.values()), default=0)
 
 
-def _written_mebibytes(pid: int) -> int:
-    with contextlib.suppress(OSError):
-        for count in re.findall(r"^wchar: (\d+)", Path(f"/proc/{pid}/io").read_text(), re.M):
-            return int(count) >> 20
-    return 0
-
-
 def _environment(request: ProbeRequest, split: int | None) -> dict[str, str]:
     environment = {"PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1", **os.environ}
     environment[records.REQUEST_VARIABLE] = request.encoded()
@@ -180,46 +243,3 @@ def _kills_for_memory() -> int:
         for count in re.findall(r"^oom_kill (\d+)", Path("/proc/vmstat").read_text(), re.M):
             return int(count)
     return 0
-
-
-def _adopt_orphans() -> None:
-    """Launchers put ranks into sessions of their own, so only their ancestry finds them all."""
-    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-
-
-def _descendants(spared: Collection[int] = ()) -> list[int]:
-    children = defaultdict(list)
-    for path in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            _state, parent, *_ = (path / "stat").read_bytes().rpartition(b")")[2].split()
-            if int(path.name) not in spared:
-                children[int(parent)].append(int(path.name))
-    found = list(children[os.getpid()])
-    for pid in found:
-        found += children[pid]
-    return found
-
-
-def _end_all_processes(ranks: Collection[int], spared: Collection[int]) -> None:
-    """Ranks get no SIGTERM, on which trainers save a checkpoint. The others may clean up."""
-    interrupts = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
-    signal.pthread_sigmask(signal.SIG_BLOCK, interrupts)
-    try:
-        for pid in _descendants(spared):
-            _send(pid, signal.SIGKILL if pid in ranks else signal.SIGTERM)
-        started = time.monotonic()
-        deadline = started + 2 * _TERMINATION_SECONDS
-        while (left := _descendants(spared)) and time.monotonic() < deadline:
-            for pid in left:
-                if time.monotonic() > started + _TERMINATION_SECONDS:
-                    _send(pid, signal.SIGKILL)
-                with contextlib.suppress(ChildProcessError):
-                    os.waitpid(pid, os.WNOHANG)
-            time.sleep(_POLL_SECONDS / 4)
-    finally:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, interrupts)
-
-
-def _send(pid: int, number: int) -> None:
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.kill(pid, number)

@@ -9,9 +9,11 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Iterator
+from pathlib import Path
 from typing import NamedTuple
 
-from seqsync.compare import measures
+from seqsync.compare import _tensors, measures
+from seqsync.compare._guard.changes import Action
 from seqsync.compare.measures import StepOfRun, difference
 from seqsync.compare.records import Projection
 from seqsync.compare.runs import CommandRun, Ending
@@ -23,6 +25,8 @@ _FAULT_FACTOR = 3  # a difference of so many times its limit is a fault; less is
 _SCALE_SHARE = 1 / 3  # of a gradient's limit, by which a common factor may differ from 1
 _GRADIENT_MAX = 0.25  # greater differences never count as the same, whatever the limit
 _CHANGE_MAX = 0.5
+_TENSOR_MAX = 0.5
+_TENSOR_FACTOR = 1.5  # the limit of a single tensor, over that of all weights together
 _START_MAX = 1e-6  # of the initial weights
 
 
@@ -38,6 +42,8 @@ class RunVerdict(NamedTuple):
     kind: VerdictKind
     reason: str  # it goes into the report, and so has no paths
     needs_second_run: bool = False  # a second plain run could change the outcome
+    has_other_masks: bool = False  # runs without dropout could change it
+    files: tuple[Path, ...] = ()  # those of which the reason speaks
 
 
 def _undecided(reason: str) -> RunVerdict:
@@ -56,16 +62,26 @@ def obstacle_of_plain_run(plain: CommandRun) -> RunVerdict | None:
 
 
 def _obstacle(run: CommandRun) -> RunVerdict | None:
+    if run.refusal:
+        return _refused(run)
     if run.ending is Ending.TIMED_OUT:
         return _undecided(f"the {run.name} has made no step within --timeout")
     if run.ending is Ending.OUT_OF_MEMORY:
         return _undecided(f"the {run.name} has run out of memory in step {run.steps + 1}")
     if not run.is_complete:
         return _undecided(f"the {run.name} has failed before the end of step {run.steps + 1}")
+    if not run.steps and run.read:
+        return _resumed(run)
     if not run.steps:
+        advice = "The command must train on this machine, with a Python that has seqsync installed"
+        if run.has_probe:
+            advice = "The command has ended by itself; see in its output whether it had work left"
+        return _undecided(f"no optimizer of PyTorch has made a step in the {run.name}. {advice}")
+    if not any(step.updates for record in run.ranks.values() for step in record.steps):
         return _undecided(
-            f"no optimizer of PyTorch has made a step in the {run.name}. The command must train "
-            "on this machine, with a Python in which seqsync is installed"
+            "the command changes its weights without calling `step` of a PyTorch optimizer, so its "
+            "gradients cannot be compared. If it has an option that updates the weights during the "
+            "backward pass, turn that off for the comparison"
         )
     if len(run.ranks) < measures.world_size(run):
         return _undecided(
@@ -75,11 +91,49 @@ def _obstacle(run: CommandRun) -> RunVerdict | None:
     return None
 
 
+def _refused(run: CommandRun) -> RunVerdict:
+    assert run.refusal
+    _, change, error = run.refusal
+    cause = getattr(error, "strerror", None) or type(error).__name__
+    if not change:
+        return _undecided(
+            f"the {run.name} was stopped, since it was about to change a file whose name could not "
+            f"be read ({cause}). Give the command a new output folder, and turn the protection off "
+            "with --overwrite for the root folder"
+        )
+    target = "an old folder" if change.path.is_dir() else "an old file that is too large to copy"
+    if error:
+        target = f"an old file that could not be copied ({cause})"
+    remedy = "Give the command a new output folder"
+    if change.action is Action.UPDATE:
+        remedy = "If the command only reads it, as a memory-mapped data set, open it read-only"
+    reason = (
+        f"the {run.name} was stopped before it could {change.action.value} {target}. Nothing is "
+        f"lost. {remedy}, or allow the change with --overwrite and the path"
+    )
+    return RunVerdict(VerdictKind.UNDECIDED, reason, files=(change.path,))
+
+
+def _resumed(run: CommandRun) -> RunVerdict:
+    reason = (
+        f"the {run.name} seems to have resumed: it has read the files of an earlier run, and does "
+        "not begin where that run began. Turn resuming or saving off, and give the command a new "
+        "output folder. If those files are only a cache, look for a seed from the clock instead"
+    )
+    return RunVerdict(VerdictKind.UNDECIDED, reason, files=tuple(run.read))
+
+
+def begin_alike(a: CommandRun, b: CommandRun) -> bool:
+    """Returns whether two runs have the same weights before their first step."""
+    first, second = (measures.steps_of(run)[0].weights for run in (a, b))
+    return not difference(first, second) > _START_MAX  # NaN is reported later
+
+
 def judge(plain: CommandRun, split: CommandRun, second: CommandRun | None = None) -> RunVerdict:
     """`second` is another plain run. Without it, the verdict says whether one is needed."""
     if plain.ending is Ending.OUT_OF_MEMORY:
         return _without_plain_run(plain, split)
-    if split.ending is Ending.FINISHED and not split.steps and plain.steps:
+    if split.ending is Ending.FINISHED and not split.steps and not split.read and plain.steps:
         return _undecided("the split run has ended without a step; it may have resumed")
     for run in filter(None, (plain, split, second)):
         if obstacle := _obstacle(run):
@@ -95,9 +149,12 @@ def _without_plain_run(plain: CommandRun, split: CommandRun) -> RunVerdict:
     text = f"the plain run has run out of memory in step {plain.steps + 1}"
     peak = measures.peak_bytes(split)
     if split.ending is Ending.OUT_OF_MEMORY:
-        return _undecided(f"{text}, and the split run in step {split.steps + 1}; try more ranks")
+        return _undecided(
+            f"{text}, and the split run in step {split.steps + 1}. More ranks help only if its "
+            "traceback is in a pass of the model"
+        )
     if obstacle := _obstacle(split):
-        return _undecided(f"{text}, and {obstacle.reason}")
+        return obstacle._replace(reason=f"{text}, and {obstacle.reason}")
     assert peak is not None
     return _undecided(
         f"{text}. The split run fits, with a peak of {peak / 2**30:.3g} GiB. To compare the "
@@ -118,13 +175,19 @@ def _nothing_compared(plain: CommandRun, split: CommandRun) -> RunVerdict | None
 
 def _same(plain: CommandRun, split: CommandRun, second: CommandRun | None) -> RunVerdict:
     steps = "1 step" if plain.steps == 1 else f"{plain.steps} steps"
-    if second:
+    precision = measures.rounding_precision(plain, split)
+    if second and any(_Judge(plain, split, None).findings()):
         within = "but two plain runs differ too, and the split run by no more than they allow"
     else:
-        within = f"up to rounding in {measures.precision(plain)}"
-    return RunVerdict(
-        VerdictKind.SAME, f"the split run has the plain run's weights in {steps}, {within}"
-    )
+        within = f"up to rounding in {precision}"
+    reason = f"the split run has the plain run's weights in {steps}, {within}"
+    limit = _TENSOR_FACTOR * ROUNDING[precision]
+    if small := _tensors.TensorComparison(plain, split).too_small(limit):
+        reason += (
+            f". In {len(small)} of the tensors, such as {small[0]}, the gradient is as small as "
+            "rounding errors, so only a wrong factor would show"
+        )
+    return RunVerdict(VerdictKind.SAME, reason)
 
 
 class _Aspect(NamedTuple):
@@ -157,7 +220,10 @@ class _Judge:
         self._plain = measures.steps_of(plain)
         self._split = measures.steps_of(split)
         self._second = measures.steps_of(second or plain)
-        self._precision = measures.precision(plain)
+        self._runs = plain, split, second or plain
+        self._tensors = _tensors.TensorComparison(plain, split)
+        self._noise = _tensors.TensorComparison(plain, second or plain)
+        self._precision = measures.rounding_precision(plain, split)
         self._has_other_masks = measures.has_other_masks(split)
         self._drift = 0.0  # the differences of the earlier steps' changes
 
@@ -178,14 +244,18 @@ class _Judge:
                 return
 
     def _start(self) -> RunVerdict | None:
-        plain, split, second = (x[0].weights for x in (self._plain, self._split, self._second))
-        if difference(plain, second) > _START_MAX:
+        plain, split, second = self._runs
+        if not begin_alike(plain, second):
+            if second.read:
+                return _resumed(second if begin_alike(plain, split) or not split.read else split)
             return _undecided(
-                "two plain runs begin with different weights. The command may resume from what "
-                "an earlier run has written, or draw its weights with a seed of its own choice"
+                "two plain runs begin with different weights. The command may resume from a "
+                "remote store, or draw its weights with a seed of its own choice"
             )
-        if difference(plain, split) > _START_MAX:
+        if not begin_alike(plain, split):
             return _different("the split run begins with other weights")
+        if not _tensors.have_equal_layouts(plain, split):
+            return _different("the optimizer of the split run has other tensors")
         return None
 
     def _skipped_steps(self) -> RunVerdict | None:
@@ -241,12 +311,53 @@ class _Judge:
         finding = None
         for aspect in _aspects(number, limit, plain, split, second):
             finding = finding or self._within(aspect)
+        finding = self._multiple() or finding or self._worst_tensor(number, limit)
         if finding and plain.checksums != second.checksums:
             return _undecided(
                 f"two plain runs have different samples in step {number}; give the data a fixed "
                 "seed. The steps and learning rates are equal"
             )
         return finding
+
+    def _multiple(self) -> RunVerdict | None:
+        limit = _TENSOR_FACTOR * ROUNDING[self._precision]
+        found = self._tensors.multiples(limit)
+        noises = list(map(self._noise.differences, range(len(self._plain))))
+        found = [x for x in found if all(noise.get(x.name, 0) <= limit for noise in noises)]
+        if not found:
+            return None
+        if self._has_other_masks:
+            return self._other_masks()
+        name, factor = max(found, key=lambda multiple: abs(multiple.factor - 1))
+        size = f"{factor:.3g} times the plain run's" if factor else "0, unlike the plain run's"
+        others = f"; {len(found)} tensors have such a fault" if len(found) > 1 else ""
+        return _different(f"the gradient of {name} is {size}{others}")
+
+    def _worst_tensor(self, number: int, limit_of_all: float) -> RunVerdict | None:
+        limit = _TENSOR_FACTOR * limit_of_all
+        noise = self._noise.differences(number - 1)
+        beyond = {
+            name: found
+            for name, found in self._tensors.differences(number - 1).items()
+            if found > min(max(limit, _NOISE_FACTOR * noise.get(name, 0)), _TENSOR_MAX)
+        }
+        if not beyond:
+            return None
+        if self._has_other_masks:
+            return self._other_masks()
+        name = max(beyond, key=beyond.__getitem__)
+        text = f"the gradient of {name} differs by {beyond[name]:.2g} of its norm in step {number}"
+        if beyond[name] <= _FAULT_FACTOR * _NOISE_FACTOR * noise.get(name, 0):
+            return _undecided(f"{text}, but by {noise[name]:.2g} between two plain runs too")
+        # In fewer bits, rounding can send a token to another expert, and so change a whole tensor.
+        if self._precision == "float32" and beyond[name] > _FAULT_FACTOR * limit:
+            return _different(text)
+        return self._doubtful(f"{text}, which is much for rounding in {self._precision}")
+
+    def _doubtful(self, text: str) -> RunVerdict:
+        remedies = {"float32": "", "tf32": "; compare with TF32 turned off"}
+        remedy = remedies.get(self._precision, "; compare in float32")
+        return RunVerdict(VerdictKind.UNDECIDED, text + remedy, needs_second_run=True)
 
     def _within(self, aspect: _Aspect) -> RunVerdict | None:
         what = aspect.name
@@ -271,19 +382,17 @@ class _Judge:
             return _different(f"the scale differs: {what} is {factor:.3g} times the plain run's")
         if found > _FAULT_FACTOR * aspect.limit:
             return _different(f"{what} differs by {found:.2g} of its norm")
-        advice = "" if self._precision == "float32" else "; compare in float32"
-        return RunVerdict(
-            VerdictKind.UNDECIDED,
+        return self._doubtful(
             f"{what} differs by {found:.2g} of its norm, which is much for rounding in "
-            f"{self._precision}, but little for a fault{advice}",
-            needs_second_run=True,
+            f"{self._precision}, but little for a fault"
         )
 
     def _other_masks(self) -> RunVerdict:
-        return _undecided(
+        reason = (
             "dropout draws other masks in the split run, as another seed would. The steps and "
             "learning rates are equal. To compare the weights, set the model's dropout to 0"
         )
+        return RunVerdict(VerdictKind.UNDECIDED, reason, has_other_masks=True)
 
 
 def rates_text(step: StepOfRun) -> str:

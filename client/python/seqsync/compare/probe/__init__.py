@@ -6,7 +6,11 @@ imports `seqsync.torch`.
     recorder.py    follows the steps of this rank, and stops it after the last one
     projection.py  reduces weights and gradients to a few numbers
     checksums.py   reduces a batch to one number
-    facts.py       precision, memory, versions, and what seqsync has split
+    facts.py       precision, versions, and what seqsync has split
+    _names.py      the name of each tensor of an optimizer
+    _graphs.py     the types and weights in the autograd graphs
+    _memory.py     the peak of memory, and when it is reached
+    _dropout.py    turns dropout off, if the command asks for that
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ def _seed() -> int:
 
 
 def _watch(seed: int, torch: ModuleType) -> None:
+    from seqsync.compare.probe import _dropout
     from seqsync.compare.probe.recorder import StepRecorder
     from seqsync.compare.records import PROBE_MARK, ProbeRequest
 
@@ -44,5 +49,7 @@ def _watch(seed: int, torch: ModuleType) -> None:
     torch.cuda.manual_seed_all(seed)  # which does not start CUDA
     request = ProbeRequest.of_this_process()
     StepRecorder(request).install()
+    if not request.has_dropout:
+        _dropout.turn_off()
     with contextlib.suppress(OSError):  # a process on another node lacks the folder
         open(os.path.join(request.folder, PROBE_MARK), "w").close()

@@ -5,16 +5,15 @@ from __future__ import annotations
 import gc
 import os
 import platform
-import re
 import sys
 from collections.abc import Collection
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from seqsync.compare.records import RankRecord, SplitModel
+from seqsync.compare.probe import _memory
+from seqsync.compare.records import PeakPhase, RankRecord, SplitModel
 
 _LIBRARIES = (
     "seqsync torch transformers diffusers accelerate deepspeed peft trl lightning "
@@ -57,21 +56,20 @@ def wait_for_gpu() -> None:
 
 
 def update_peak(record: RankRecord) -> None:
-    """Keeps the greatest reading, since a script may reset PyTorch's statistics in each step."""
-    if record.gpu:
-        peak = torch.cuda.max_memory_allocated()
-        record.reserved_bytes = max(record.reserved_bytes or 0, torch.cuda.max_memory_reserved())
-    else:
-        (kibibytes,) = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
-        peak = int(kibibytes) << 10
-    record.peak_bytes = max(record.peak_bytes, peak)
+    """Notes the memory after a step."""
+    _memory.end_of(PeakPhase.UPDATE)
+    _memory.write_to(record)
 
 
 def lowest_precision(autocast_types: Collection[torch.dtype]) -> str:
     """Looks at all weights, since the optimizer has neither frozen ones nor copies in 16 bits."""
     tensors = [x for x in gc.get_objects() if issubclass(type(x), Tensor)]
     weights = [x for x in tensors if isinstance(x, nn.Parameter)]
-    types = {*autocast_types, *(x.dtype for x in weights)}
+    return precision_of(autocast_types, weights)
+
+
+def precision_of(other_types: Collection[torch.dtype], weights: Collection[Tensor]) -> str:
+    types = {*other_types, *(x.dtype for x in weights)}
     if torch.bfloat16 in types:
         return "bfloat16"
     if torch.float16 in types:
@@ -98,6 +96,12 @@ def update_split(record: RankRecord) -> None:
         record.links = dict(links.measured)
     if not (turns := sys.modules.get("seqsync.torch._models.turns.adapter")):
         return
+    if record.variable:
+        # Any part of a split call may round differently, also a frozen one or a teacher's.
+        contexts = [adapter.context for adapter, report in turns.reports() if report.batches.split]
+        types = {layer.dtype for x in contexts for layer in x.runtime.jobs.layers}
+        weights = [weight for x in contexts for weight in x.module.parameters()]
+        record.rounding_precision = precision_of(types, weights)
     record.models = [
         SplitModel(
             name=type(adapter.context.module).__name__,

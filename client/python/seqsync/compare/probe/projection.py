@@ -26,11 +26,17 @@ def project(tensors: Iterable[Tensor | None], seed: int) -> Tensor:
 
     None stands for zeros, as for a weight that has no gradient.
     """
+    return project_each(tensors, seed).sum(0)
+
+
+def project_each(tensors: Iterable[Tensor | None], seed: int) -> Tensor:
+    """Returns the terms of `project`, as one row for each tensor."""
+    tensors = list(tensors)
     seeds = random.Random(seed)
     signs: dict[torch.device, Tensor] = {}  # not kept, so that the device is left as it was
-    totals: dict[torch.device, Tensor] = {}
+    rows = _signs().new_zeros(len(tensors), SIZE)
     with torch.no_grad():
-        for tensor in tensors:
+        for index, tensor in enumerate(tensors):
             offsets = random.Random(seeds.random())
             if tensor is None:
                 continue
@@ -38,10 +44,10 @@ def project(tensors: Iterable[Tensor | None], seed: int) -> Tensor:
             device = elements.device
             if device not in signs:
                 signs[device] = _signs().to(device)
-                totals[device] = signs[device].new_zeros(SIZE)
-            _add(totals[device], elements, signs[device], offsets)
-    zeros = _signs().new_zeros(SIZE)
-    return sum((total.cpu() for total in totals.values()), zeros)
+            total = signs[device].new_zeros(SIZE)
+            _add(total, elements, signs[device], offsets)
+            rows[index] = total.cpu()
+    return rows
 
 
 @functools.cache

@@ -13,6 +13,7 @@ import math
 import os
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -22,10 +23,20 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from seqsync import _patches
-from seqsync.compare.probe import facts
+from seqsync.compare.probe import _memory, facts
+from seqsync.compare.probe._graphs import Graphs
+from seqsync.compare.probe._names import TensorNames
 from seqsync.compare.probe.checksums import checksum
-from seqsync.compare.probe.projection import project
-from seqsync.compare.records import ProbeRequest, Projection, RankRecord, StepOfRank
+from seqsync.compare.probe.projection import project, project_each
+from seqsync.compare.records import (
+    PeakPhase,
+    ProbeRequest,
+    Projection,
+    RankRecord,
+    StepOfRank,
+    TensorsOfUpdate,
+    Update,
+)
 
 Function = Callable[..., Any]
 
@@ -36,7 +47,7 @@ class _BeforeUpdate(NamedTuple):
     learning_rates: list[float]
     trained: list[Tensor]
     weights: Tensor  # their projection
-    gradient: Tensor | None  # None if a closure will compute it
+    gradient: TensorsOfUpdate | None  # None if a closure will compute it
 
 
 class StepRecorder:
@@ -53,6 +64,12 @@ class StepRecorder:
         self._open_updates = 0  # an optimizer may call another
         self._updates = 0  # so far, which seeds the projections
         self._before: _BeforeUpdate | None = None
+        self._names = TensorNames()
+        # The graph of a split call shows only this rank's turn, so the plain run alone reads them.
+        self._graphs = None if os.environ.get("SEQSYNC_SPLIT") else Graphs()
+        self._has_begun_training = False
+        self._steps_without_optimizer = 0
+        self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # that no hook has seen
         self._own_seconds = 0.0
         self._last_update_end = self._clock()
 
@@ -65,6 +82,11 @@ class StepRecorder:
             before_update=_uncompiled(self._before_update),
             after_update=_uncompiled(self._after_update),
         )
+        _patches.framework_methods(Optimizer, {"add_param_group": self._add_param_group})
+        if self._graphs:
+            _patches.reductions(self._reduce)
+        _patches.after_import("seqsync.torch._transport.gpu_links", _leave_out_probe_of_links)
+        _patches.after_import("accelerate.optimizer", self._watch_optimizers_of_accelerate)
         _patches.after_import("accelerate.data_loader", self._watch_loaders_of_accelerate)
         _patches.after_import("deepspeed.runtime.engine", self._watch_deepspeed)
 
@@ -89,7 +111,9 @@ class StepRecorder:
         """A thread that loads ahead is left out, since its batches belong to no certain step."""
         if threading.current_thread() is not threading.main_thread():
             return fetch()
-        self._stop_after_last_step()
+        if not self._has_begun_training and not self._batches:
+            _memory.end_of(PeakPhase.START)
+        self._between_steps()
         batch = fetch()
         with self._off_the_clock():
             self._checksum = checksum(batch, self._checksum)
@@ -125,13 +149,33 @@ class StepRecorder:
 
     def _backward(self, original: Function, *args: Any, **kwargs: Any) -> object:
         if not self._open_backward_passes:
-            self._stop_after_last_step()
+            self._between_steps()
             self._has_new_gradients = True
+            self._has_begun_training = True
+        _uncompiled(self._before_backward)(args[0] if args else kwargs.get("tensors"))
         self._open_backward_passes += 1
         try:
             return original(*args, **kwargs)
         finally:
             self._open_backward_passes -= 1
+            with self._off_the_clock():
+                _uncompiled(_memory.end_of)(PeakPhase.BACKWARD)
+
+    def _before_backward(self, roots: object) -> None:
+        if not self._open_backward_passes:
+            facts.wait_for_gpu()  # or the GPU would work while the clock stands still
+        with self._off_the_clock():
+            if not self._open_backward_passes:
+                _memory.end_of(PeakPhase.FORWARD)
+            if self._graphs:
+                self._graphs.read(roots, watches_weights=not self._updates)
+
+    def _reduce(self, original: Function, group: object, *args: Any, **kwargs: Any) -> object:
+        """Notes the types in which gradients are summed, as by a hook of DDP that compresses."""
+        if self._graphs and self._has_begun_training and self._has_new_gradients and args:
+            tensors = args[0] if isinstance(args[0], list) else [args[0]]
+            self._graphs.types.update(x.dtype for x in tensors)
+        return original(group, *args, **kwargs)
 
     # Clipping, which would hide a wrong scale of the gradient
 
@@ -147,10 +191,56 @@ class StepRecorder:
         self, original: Function, engine: Any, *args: Any, **kwargs: Any
     ) -> object:
         updates = self._updates
-        result = original(engine, *args, **kwargs)
+        with _patches.patched(self._names, "engine", engine):
+            result = original(engine, *args, **kwargs)
         if self._record and self._updates > updates:
             self._record.steps[-1].norms += _finite(engine.get_global_grad_norm())
             self._record.write(self._request.folder)
+        return result
+
+    # Steps that PyTorch's hooks do not see
+
+    def _add_param_group(
+        self, original: Function, optimizer: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        if not self._has_begun_training and not self._batches:
+            _memory.end_of(PeakPhase.START)
+        self._optimizers.add(optimizer)
+        return original(optimizer, *args, **kwargs)
+
+    def _wrap_own_steps(self) -> None:
+        for optimizer in self._optimizers:
+            _patches.optimizer_step(optimizer, self._own_step)
+
+    def _watch_optimizers_of_accelerate(self, module: ModuleType) -> None:
+        """In float16, they keep the `step` that they first find."""
+
+        def initialize(original: Function, *args: Any, **kwargs: Any) -> None:
+            self._wrap_own_steps()
+            original(*args, **kwargs)
+
+        _patches.framework_methods(module.AcceleratedOptimizer, {"__init__": initialize})
+
+    def _between_steps(self) -> None:
+        self._wrap_own_steps()
+        if self._graphs and not self._updates and self._graphs.have_weights_changed():
+            self._steps_without_optimizer += 1
+            if self._steps_without_optimizer == self._request.steps:
+                self._record = self._first_record()
+                self._record.steps = [StepOfRank(0, 0) for _ in range(self._request.steps)]
+        self._stop_after_last_step()
+
+    def _own_step(self, original: Function, optimizer: Any, *args: Any, **kwargs: Any) -> object:
+        """Records a `step` that the script has replaced, unless that leads to PyTorch's hooks."""
+        if self._open_updates or optimizer not in self._optimizers:
+            return original(*args, **kwargs)
+        updates = self._updates
+        before = _uncompiled(self._measure_before)(optimizer, (optimizer, *args), kwargs)
+        result = original(*args, **kwargs)
+        if self._updates > updates:
+            self._optimizers.discard(optimizer)
+        elif before:
+            _uncompiled(self._record_update)(optimizer, before)
         return result
 
     # Steps
@@ -159,33 +249,42 @@ class StepRecorder:
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         self._open_updates += 1
-        if self._open_updates > 1:
-            return
+        if self._open_updates == 1:
+            self._before = self._measure_before(optimizer, args, kwargs)
+
+    def _measure_before(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> _BeforeUpdate | None:
         if getattr(optimizer, "found_inf", False):  # GradScaler has a fused optimizer skip it
-            self._before = None
-            return
+            return None
         has_closure = any(map(callable, [*args[1:], kwargs.get("closure")]))
         groups = optimizer.param_groups
         trained = _weights_of(optimizer)
         facts.wait_for_gpu()
         with self._off_the_clock():
-            self._before = _BeforeUpdate(
+            return _BeforeUpdate(
                 learning_rates=[float(x["lr"]) for x in groups if x.get("lr") is not None],
                 trained=trained,
                 weights=project(trained, self._updates),
                 gradient=None if has_closure else self._gradient(optimizer, trained),
             )
 
-    def _gradient(self, optimizer: Optimizer, trained: list[Tensor]) -> Tensor:
+    def _gradient(self, optimizer: Optimizer, trained: list[Tensor]) -> TensorsOfUpdate:
         """GradScaler leaves it to a fused optimizer to divide by the scale of the loss."""
         scale = getattr(optimizer, "grad_scale", None)
-        gradient = project((weight.grad for weight in trained), self._updates)
-        return gradient / float(scale) if isinstance(scale, Tensor) else gradient
+        gradients = list(self._names.gradients(trained))
+        rows = project_each((x.values for x in gradients), self._updates)
+        if isinstance(scale, Tensor):
+            rows /= float(scale)
+        names = [x.name for x in gradients]
+        return TensorsOfUpdate(names, [x.elements for x in gradients], rows.numpy())
 
     def _after_update(self, optimizer: Optimizer, _args: object, _kwargs: object) -> None:
         self._open_updates -= 1
-        if self._open_updates or not (before := self._before):
-            return
+        if not self._open_updates and self._before:
+            self._record_update(optimizer, self._before)
+
+    def _record_update(self, optimizer: Optimizer, before: _BeforeUpdate) -> None:
         facts.wait_for_gpu()
         now = self._clock()
         with self._off_the_clock():
@@ -195,19 +294,31 @@ class StepRecorder:
             if gradient is None:
                 gradient = self._gradient(optimizer, before.trained)
             change = project(before.trained, self._updates) - before.weights
+            update = Update(record.rank, len(record.steps) - 1, step.updates)
+            gradient.write(self._request.folder, update)
             step.updates += 1
             step.learning_rates = list(dict.fromkeys(step.learning_rates + before.learning_rates))
             step.norms += self._norms
             self._norms = []
             step.weights = _plus(step.weights, before.weights)
-            step.gradient = _plus(step.gradient, gradient)
+            step.gradient = _plus(step.gradient, gradient.projections.sum(0))
             step.change = _plus(step.change, change)
             step.seconds += now - self._last_update_end
             facts.update_peak(record)
             facts.update_split(record)
+            self._update_precision(record, before.trained)
             record.write(self._request.folder)
         self._updates += 1
         self._last_update_end = now
+
+    def _update_precision(self, record: RankRecord, trained: list[Tensor]) -> None:
+        if not (graphs := self._graphs):
+            return
+        graphs.forget_weights()
+        types = set(graphs.types)
+        if graphs.has_hidden_types or not types:
+            types.add(getattr(torch, record.precision, torch.float32))
+        record.rounding_precision = facts.precision_of(types, trained)
 
     def _first_record(self) -> RankRecord:
         record = facts.new_record()
@@ -235,6 +346,10 @@ class StepRecorder:
                 if os.path.exists(f"/proc/{self._request.pid}"):
                     time.sleep(1)
             os._exit(1)
+
+
+def _leave_out_probe_of_links(gpu_links: ModuleType) -> None:
+    _patches.framework_methods(gpu_links, {"complete": _memory.uncounted})
 
 
 def _uncompiled(hook: Function) -> Function:

@@ -191,6 +191,9 @@ _OPERATORS: dict[object, tuple[Callable[..., None], str]] = {
     **dict.fromkeys((torch.mm, Tensor.mm, torch.bmm, Tensor.bmm), (_product, "input mat2")),
     torch.addmm: (_biased_product, "input mat1 mat2"),
     torch.baddbmm: (_biased_product, "input batch1 batch2"),
-    F.scaled_dot_product_attention: (_attention, "query key value attn_mask dropout_p is_causal"),
+    inspect.unwrap(F.scaled_dot_product_attention): (
+        _attention,
+        "query key value attn_mask dropout_p is_causal",
+    ),
     F.multi_head_attention_forward: (_multi_head_attention, "query key"),
 }

@@ -1,0 +1,66 @@
+"""Says whether the variable has lowered the peak of memory, and if not, why."""
+
+from __future__ import annotations
+
+from seqsync.compare import measures
+from seqsync.compare.measures import size_text
+from seqsync.compare.records import PeakPhase, RankRecord
+from seqsync.compare.runs import CommandRun
+
+_NOTABLE_RATIO = 0.9  # of the peaks
+_NOTABLE_SHARE = 0.1  # of a peak
+_DOMINANT_SHARE = 0.6
+
+
+def saves_memory(plain: CommandRun, split: CommandRun) -> bool | None:
+    """Returns None if a run has not reached its peak."""
+    before = measures.peak_bytes(plain)
+    after = measures.peak_bytes(split)
+    return after < _NOTABLE_RATIO * before if before and after else None
+
+
+def sentence(plain: CommandRun, split: CommandRun) -> str:
+    before = _fullest(plain)
+    after = _fullest(split)
+    ratio = after.peak_bytes / before.peak_bytes
+    if saves_memory(plain, split):
+        return f"The peak of memory falls to {ratio:.2f} of the plain run's"
+    return (
+        f"But the variable {'hardly helps' if ratio < 1 else 'does not help'} here: the peak of "
+        f"memory is {ratio:.2f} times the plain run's. {_cause(before, after)}"
+    )
+
+
+def _fullest(run: CommandRun) -> RankRecord:
+    return max(run.ranks.values(), key=lambda record: record.peak_bytes)
+
+
+def _cause(plain: RankRecord, split: RankRecord) -> str:
+    if split.peak_phase == PeakPhase.START:
+        return "It is reached before training begins, and only activations shrink"
+    has_grown = split.peak_bytes * _NOTABLE_RATIO > plain.peak_bytes
+    if split.peak_phase == PeakPhase.UPDATE and not has_grown:
+        return "It is reached in the optimizer's step, which has no activations to split"
+    for model in split.models:
+        for operator, _, count in model.gathers:
+            if count > _NOTABLE_SHARE * split.peak_bytes:
+                return f"{model.name} gathers {size_text(count)} for {operator}"
+    if plain.resting_bytes > _DOMINANT_SHARE * plain.peak_bytes and not has_grown:
+        held = "weights, gradients and optimizer states"
+        if not plain.gpu:
+            held = f"libraries, freed blocks, {held}"
+        return (
+            f"Of the plain run's {size_text(plain.peak_bytes)}, {size_text(plain.resting_bytes)} "
+            f"stay in use between steps, as {held} do. Only activations shrink, and seqsync has "
+            "buffers of its own"
+        )
+    for model in split.models:
+        if model.is_trained and (model.activation_share or 0) > _NOTABLE_RATIO:
+            return f"A rank keeps {model.activation_share:.0%} of the activations of {model.name}"
+    whole = sum(model.whole_batches for model in split.models)
+    return (
+        f"It is reached {split.peak_phase}. When the backward pass begins, the split run holds "
+        f"{size_text(split.forward_bytes)} and the plain run {size_text(plain.forward_bytes)}. "
+        "What a model returns is gathered, the code outside its call is not split, and seqsync has "
+        "buffers of its own" + (f"; {whole} of the batches ran whole" if whole else "")
+    )

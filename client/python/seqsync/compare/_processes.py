@@ -1,0 +1,70 @@
+"""Finds and ends all processes of a run, whatever its launcher has done with them."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+_POLL_SECONDS = 0.05
+_TERMINATION_SECONDS = 10  # between SIGTERM and SIGKILL, and again after SIGKILL
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+def adopt_orphans() -> None:
+    """Launchers put ranks into sessions of their own, so only their ancestry finds them all."""
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def descendants(spared: Collection[int] = ()) -> list[int]:
+    children = defaultdict(list)
+    for path in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            _state, parent, *_ = (path / "stat").read_bytes().rpartition(b")")[2].split()
+            if int(path.name) not in spared:
+                children[int(parent)].append(int(path.name))
+    found = list(children[os.getpid()])
+    for pid in found:
+        found += children[pid]
+    return found
+
+
+@contextlib.contextmanager
+def uninterrupted() -> Iterator[None]:
+    """Delays Ctrl-C and the like. A signal mask would not do, as other threads receive them too."""
+    interrupts = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
+    received: list[int] = []
+    handlers = {x: signal.signal(x, lambda number, _: received.append(number)) for x in interrupts}
+    try:
+        yield
+    finally:
+        for interrupt, handler in handlers.items():
+            signal.signal(interrupt, handler)
+        for number in received:
+            signal.raise_signal(number)
+
+
+def end_all(killed: Collection[int], spared: Collection[int]) -> None:
+    """Ends all descendants. Those without a thread in `killed` may clean up first."""
+    for pid in descendants(spared):
+        is_killed = any(os.path.exists(f"/proc/{pid}/task/{thread}") for thread in killed)
+        _send(pid, signal.SIGKILL if is_killed else signal.SIGTERM)
+    started = time.monotonic()
+    deadline = started + 2 * _TERMINATION_SECONDS
+    while (left := descendants(spared)) and time.monotonic() < deadline:
+        for pid in left:
+            if time.monotonic() > started + _TERMINATION_SECONDS:
+                _send(pid, signal.SIGKILL)
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(pid, os.WNOHANG)
+        time.sleep(_POLL_SECONDS)
+
+
+def _send(pid: int, number: int) -> None:
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.kill(pid, number)

@@ -1,0 +1,93 @@
+"""Names the tensors of an optimizer as the model does, also inside the flat tensors of ZeRO."""
+
+from __future__ import annotations
+
+import gc
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+
+
+class Gradient(NamedTuple):
+    name: str
+    elements: int  # on this rank
+    values: Tensor | None
+
+
+class _Piece(NamedTuple):
+    weight: Tensor
+    start: int
+    elements: int
+
+
+class TensorNames:
+    def __init__(self) -> None:
+        self.engine: Any = None  # of DeepSpeed, during its step
+        self._names: dict[int, str] = {}  # by `id`, so that no weight is kept alive
+        self._namesakes: dict[str, list[int]] = defaultdict(list)  # in several trained models
+
+    def gradients(self, trained: list[Tensor]) -> Iterator[Gradient]:
+        for index, tensor in enumerate(trained):
+            gradient = tensor.grad
+            pieces = list(_pieces_of(tensor, self.engine)) if self.engine else []
+            for weight, start, elements in pieces:
+                values = None if gradient is None else gradient[start : start + elements]
+                yield Gradient(self._name(weight, index), elements, values)
+            if not pieces:
+                local = tensor.to_local() if hasattr(tensor, "to_local") else tensor
+                yield Gradient(self._name(tensor, index), local.numel(), gradient)
+
+    def _name(self, weight: Tensor, index: int) -> str:
+        self._names = self._names or _names_in_process()
+        if not (name := self._names.get(id(weight))):
+            return f"tensor {index + 1} of the optimizer"
+        namesakes = self._namesakes[name]
+        if id(weight) not in namesakes:
+            namesakes.append(id(weight))
+        number = namesakes.index(id(weight)) + 1
+        return f"model{number}.{name}" if number > 1 else name
+
+
+def _names_in_process() -> dict[int, str]:
+    """Searches all modules, since an optimizer does not know to which ones its tensors belong."""
+    modules = [x for x in gc.get_objects() if issubclass(type(x), nn.Module)]
+    modules = [x for x in modules if "training" in vars(x)]  # Others have failed in `__init__`.
+    inner = {id(child) for module in modules for child in nn.Module.children(module)}
+    models = [dict(_weights_in(x)) for x in modules if id(x) not in inner]
+    models.sort(key=len)  # A shared weight gets its name in the largest model.
+    return {id(weight): name for weights in models for name, weight in weights.items()}
+
+
+def _weights_in(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    for name, weight in nn.Module.named_parameters(model):
+        if weight.requires_grad:
+            yield name.removeprefix("module."), weight  # as DDP and DeepSpeed call their model
+
+
+def _pieces_of(flat: Tensor, engine: Any) -> Iterator[_Piece]:
+    """Yields the parts of the model's weights of which `flat` is DeepSpeed's copy in float32."""
+    optimizer = engine.optimizer
+    for copies in (
+        "fp32_partitioned_groups_flat",
+        "fp32_groups_flat",
+    ):  # ZeRO-3; float16 without ZeRO
+        for index, copy in enumerate(getattr(optimizer, copies, ())):
+            if copy is flat:
+                yield from _one_after_another(optimizer.fp16_groups[index])
+                return
+    for weight in engine.module.parameters():  # ZeRO-1, ZeRO-2; bfloat16 without ZeRO
+        if mapping := getattr(weight, "_hp_mapping", None):
+            address = mapping.get_hp_fragment_address()
+            start = mapping.hp_fragment.data_ptr() - address.start * flat.element_size()
+            if start == flat.data_ptr():
+                yield _Piece(weight, address.start, address.numel)
+
+
+def _one_after_another(weights: list[Any]) -> Iterator[_Piece]:
+    start = 0
+    for weight in weights:
+        elements = getattr(weight, "partition_numel", weight.numel)()
+        yield _Piece(weight, start, elements)
+        start += elements

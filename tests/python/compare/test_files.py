@@ -1,0 +1,112 @@
+"""No file that existed before seqsync-compare is lost, whichever program would change it."""
+
+import os
+import re
+import shutil
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+from compare.test_command import finish as finish
+from compare.test_command import report_in
+from compare.test_command import start as start
+from launch_support import until
+
+FRAMEWORKS = Path(__file__).with_name("saving_trainers.py")
+
+
+@pytest.fixture
+def out(place):
+    (place.folder / "out/step 9").mkdir(parents=True)
+    (place.folder / "out/step 9/model.pt").write_bytes(os.urandom(1 << 20))
+    (place.folder / "out/step 9/config.json").write_text("{}")
+    (place.folder / "out/log.txt").write_text("old\n")
+    (place.folder / "out/last.pt").symlink_to("step 9/model.pt")
+    (place.folder / "out/empty").mkdir()
+    return place.folder / "out"
+
+
+def contents(folder):
+    return {x: (x.is_symlink(), x.is_file() and x.read_bytes()) for x in folder.rglob("*")}
+
+
+@pytest.mark.parametrize(
+    "command, verb",
+    [
+        ("rm -rf out/log.txt out/empty out", "remove"),
+        ("cd out; echo > last.pt", "overwrite"),
+        ("echo > new; mv new 'out/step 9/model.pt'", "overwrite"),
+        ("echo 1<> out/last.pt", "write into"),
+        ("mv 'out/step 9' moved; rm -r moved", "rename"),
+    ],
+)
+def test_a_run_is_stopped_before_it_harms_a_large_file(start, finish, place, out, command, verb):
+    before = contents(out)
+    output = finish(start("sh", "-c", command), 2)
+    assert contents(out) == before
+    assert re.search(f"stopped before it could {verb} .*--overwrite.* out/step 9", output)
+    assert "step 9" not in str(report_in(place))
+
+
+def test_small_files_are_put_back_and_nothing_is_deleted(start, finish, place, out):
+    before = contents(out)
+    command = "echo new > out/log.txt; rm out/*/config.json; ln -sf log.txt out/last.pt"
+    process = start("sh", "-c", command)
+    process.wait(60)
+    assert [x.read_text() for x in sorted(place.tmp.rglob("log.txt"))] == ["new\n", "old\n"]
+    assert "out/last.pt, out/log.txt, out/step 9/config.json; all are back" in finish(process, 2)
+    assert contents(out) == before
+
+
+def test_a_hard_link_is_as_old_as_its_contents(start, finish, out):
+    before = contents(out)
+    own = "cp out/last.pt own; ln own link; echo > link; rm link"
+    output = finish(start("sh", "-c", f"{own}; ln out/*/model.pt old; echo > old"), 2)
+    assert output.endswith("and the path. old") and contents(out) == before
+
+
+def test_a_queue_of_a_data_loader_is_no_old_file(start, finish):
+    code = "import multiprocessing; multiprocessing.Queue()"
+    assert "/dev/shm" not in finish(start(sys.executable, "-c", code), 2)
+
+
+def test_small_files_are_put_back_after_ctrl_c(start, finish, place, out):
+    process = start("sh", "-c", "rm out/log.txt; sleep 1000")
+    until(lambda: not (out / "log.txt").exists(), "the removal")
+    process.send_signal(signal.SIGINT)
+    finish(process, 130)
+    assert (out / "log.txt").read_text() == "old\n"
+    shutil.rmtree(*place.tmp.glob("seqsync-compare-*"))
+
+
+@pytest.mark.parametrize("allowed", ["out/step 9", "/"])
+def test_a_flag_allows_the_write(start, finish, out, allowed):
+    output = finish(
+        start("sh", "-c", "echo new > out/last.pt", options=["--overwrite", allowed]), 2
+    )
+    assert (out / "last.pt").read_text() == "new\n" and "stopped before" not in output
+
+
+def test_it_lists_only_what_the_command_has_left(start, finish, place, out):
+    os.mkfifo(place.folder / "pipe")
+    command = "mkdir part; cp out/last.pt part/a; cp part/a b; rm b; mv part whole; cat pipe"
+    process = start("sh", "-c", f"{command}; echo more >> out/log.txt; echo > /dev/stdout")
+    until((place.folder / "whole").exists, "the renamed folder")
+    (out / "of another process").touch()
+    (place.folder / "pipe").write_text("go on")
+    assert "has written out/log.txt, whole/a seqsync-compare:" in finish(process, 2)
+    assert (out / "log.txt").read_text() == "old\nmore\n"
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+def test_the_checkpoints_of_a_finished_run_stay(start, finish, place, framework):
+    (place.folder / "job.yaml").write_text("output_dir: out\n")
+    first = place.start(sys.executable, FRAMEWORKS, framework, 1)
+    assert first.communicate(timeout=600) and first.returncode == 0
+    before = contents(place.folder / "out")
+    output = finish(start(sys.executable, FRAMEWORKS, framework, 2), 2)
+    assert re.search("stopped before it could .* out/", output)
+    assert contents(place.folder / "out").items() >= before.items()
