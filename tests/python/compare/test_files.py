@@ -59,6 +59,13 @@ def test_small_files_are_put_back_and_nothing_is_deleted(start, finish, place, o
     assert contents(out) == before
 
 
+def test_a_removed_folder_gets_its_time_back(start, finish, out):
+    (out / "step 9/model.pt").write_text("small")
+    os.utime(out / "step 9", (1000, 1000))
+    assert "all are back" in finish(start("rm", "-r", "out/step 9"), 2)
+    assert (out / "step 9").stat().st_mtime == 1000
+
+
 def test_a_hard_link_is_as_old_as_its_contents(start, finish, out):
     before = contents(out)
     own = "cp out/last.pt own; ln own link; echo > link; rm link"

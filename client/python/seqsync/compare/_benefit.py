@@ -54,6 +54,11 @@ def _cause(plain: RankRecord, split: RankRecord) -> str:
             f"stay in use between steps, as {held} do. Only activations shrink, and seqsync has "
             "buffers of its own"
         )
+    if plain.forward_bytes < (1 - _DOMINANT_SHARE) * plain.peak_bytes and not has_grown:
+        return (
+            f"Most of it is temporary memory {split.peak_phase}, and the activations are small. "
+            "Try longer samples"
+        )
     for model in split.models:
         if model.is_trained and (model.activation_share or 0) > _NOTABLE_RATIO:
             return f"A rank keeps {model.activation_share:.0%} of the activations of {model.name}"

@@ -15,9 +15,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from seqsync.compare import measures
 from seqsync.compare.runs import CommandRun
 
 _TYPICAL_SHARE = 0.1  # of the median tensor's elements, below which a reference never falls
+_TYPICAL_SHARE_IN_FLOAT32 = 0.01
 _BIAS_FACTOR = 2  # times the elements of its layer's weight, likewise
 # Rounding errors are not parallel to a gradient of so many elements, in step after step.
 _ELEMENTS_MIN = 8
@@ -37,7 +39,6 @@ class _Sums:
     other: float = 0
     difference: float = 0
     product: float = 0
-    reference: float = 0  # the square of the norm to which a difference is relative
 
 
 class Worst(NamedTuple):
@@ -52,6 +53,8 @@ class Multiple(NamedTuple):
 
 class TensorComparison:
     def __init__(self, plain: CommandRun, other: CommandRun) -> None:
+        is_float32 = measures.rounding_precision(plain, other) == "float32"
+        self._typical_share = _TYPICAL_SHARE_IN_FLOAT32 if is_float32 else _TYPICAL_SHARE
         steps = min(plain.steps, other.steps)
         self._steps = [_sums_of_step(plain, other, index) for index in range(steps)]
         self._histories: dict[str, list[float]] = defaultdict(list)
@@ -76,23 +79,21 @@ class TensorComparison:
             weight = step.get(f"{module}.weight") if kind == "bias" else None
             # A bias has the rounding errors of its layer.
             of_layer = weight.plain / weight.elements if weight else 0
-            sums.reference = max(
+            reference = max(
                 sums.plain,
                 statistics.fmean(self._histories[name]),  # A scalar's may be near 0 by chance.
-                _TYPICAL_SHARE**2 * typical * sums.elements,
+                self._typical_share**2 * typical * sums.elements,
                 _BIAS_FACTOR**2 * of_layer * sums.elements,
             )
-            if sums.reference:
-                differences[name] = math.sqrt(sums.difference / sums.reference)
+            if reference:
+                differences[name] = math.sqrt(sums.difference / reference)
         return differences
 
     def too_small(self, limit: float) -> list[str]:
-        """Returns the tensors whose whole gradient is within `limit` in every step, but not 0."""
-        all_sums = [each for step in self._steps for each in step.items()]
-        judged = {name for name, x in all_sums if x.plain > limit**2 * x.reference}
-        return [
-            name for name, norms in self._histories.items() if any(norms) and name not in judged
-        ]
+        """Returns the tensors that exceed `limit` of their own norm in every step."""
+        nonzero = [(name, x) for step in self._steps for name, x in step.items() if x.plain]
+        agreeing = {name for name, x in nonzero if x.difference <= limit**2 * x.plain}
+        return list(dict.fromkeys(name for name, _ in nonzero if name not in agreeing))
 
     def multiples(self, limit: float) -> list[Multiple]:
         """Returns the tensors whose gradient is the same multiple of the plain one in every step.

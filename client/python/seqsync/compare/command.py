@@ -14,6 +14,7 @@ import signal
 import sys
 import tempfile
 import traceback
+from collections import Counter
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
@@ -23,7 +24,7 @@ from seqsync.compare.runs import CommandRun, Ending, Runner
 from seqsync.compare.verdict import RunVerdict, VerdictKind
 
 _USAGE_STATUS = 64  # argparse's own, 2, means "undecided" here
-_SHOWN_LINES = 15  # of the output of a run that has failed
+_SHOWN_LINES = 15  # of the output of a run that has failed, and of the list of folders
 
 
 class _Parser(argparse.ArgumentParser):
@@ -108,6 +109,14 @@ def _run(runner: Runner, name: str, split: int | None, has_dropout: bool) -> Com
     if run.ending in (Ending.FAILED, Ending.TIMED_OUT):
         print(_cause(run.output), file=sys.stderr, flush=True)
     return run
+
+
+def _list_by_folder(left: list[Path]) -> None:
+    counts = Counter(path.parent for path in left)
+    for folder, count in list(counts.items())[:_SHOWN_LINES]:
+        _say(f"the runs have left {count} new or changed file(s) in {folder}")
+    if len(counts) > _SHOWN_LINES:
+        _say(f"they have also left files in {len(counts) - _SHOWN_LINES} more folders")
 
 
 def _cause(output: str) -> str:
@@ -213,6 +222,7 @@ def _main(options: argparse.Namespace) -> int:
     finally:
         if not keeps_output and not runner.holds_files:
             shutil.rmtree(folder, ignore_errors=True)
+    _list_by_folder(runner.left_files())
     if keeps_output:
         _say(f"the output of each run is in {folder}/*/output.txt")
     print(f"\n{report.text(result, runs, judged)}")

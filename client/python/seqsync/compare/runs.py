@@ -53,6 +53,7 @@ class CommandRun:
     has_dropout: bool = True  # or else the probe has turned it off
     written: list[Path] = field(default_factory=list)  # and left
     read: list[Path] = field(default_factory=list)  # of the files that earlier runs have written
+    found: list[Path] = field(default_factory=list)  # those files, which were there at its start
     refusal: Refusal | None = None
 
     @property
@@ -86,7 +87,8 @@ class Runner:
         kills_before = _kills_for_memory()
         started = time.time()
         self.say(f"{name}: starting; its output goes to {folder / 'output.txt'}")
-        with reads.watching(self._written) as read:
+        found = self.left_files()
+        with reads.watching(found) as read:
             ending = self._run_to_end(name, folder, _environment(request, split), guard)
         ranks = records.read_all(folder)
         run = CommandRun(name, ending, ranks, _end_of(folder / "output.txt"))
@@ -94,6 +96,7 @@ class Runner:
         run.has_probe = (folder / records.PROBE_MARK).exists()
         run.has_dropout = has_dropout
         run.read = read
+        run.found = found
         run.written = self._written_files(guard, started)
         self._written += run.written
         was_killed = _kills_for_memory() > kills_before
@@ -102,6 +105,10 @@ class Runner:
         elif not run.is_complete and (was_killed or _OUT_OF_MEMORY.search(run.output)):
             run.ending = Ending.OUT_OF_MEMORY
         return run
+
+    def left_files(self) -> list[Path]:
+        """Returns the files that the runs so far have written, and that still exist."""
+        return list(filter(os.path.exists, dict.fromkeys(self._written)))
 
     @property
     def is_guarded(self) -> bool:

@@ -68,6 +68,12 @@ def _obstacle(run: CommandRun) -> RunVerdict | None:
         return _undecided(f"the {run.name} has made no step within --timeout")
     if run.ending is Ending.OUT_OF_MEMORY:
         return _undecided(f"the {run.name} has run out of memory in step {run.steps + 1}")
+    if not run.is_complete and run.found:
+        reason = (
+            f"the {run.name} has failed before the end of step {run.steps + 1}. If its error is "
+            "about a file that an earlier run has written, turn saving off"
+        )
+        return RunVerdict(VerdictKind.UNDECIDED, reason, files=tuple(run.found))
     if not run.is_complete:
         return _undecided(f"the {run.name} has failed before the end of step {run.steps + 1}")
     if not run.steps and run.read:
@@ -184,8 +190,8 @@ def _same(plain: CommandRun, split: CommandRun, second: CommandRun | None) -> Ru
     limit = _TENSOR_FACTOR * ROUNDING[precision]
     if small := _tensors.TensorComparison(plain, split).too_small(limit):
         reason += (
-            f". In {len(small)} of the tensors, such as {small[0]}, the gradient is as small as "
-            "rounding errors, so only a wrong factor would show"
+            f". In {len(small)} of the tensors, such as {small[0]}, the gradient differs more, "
+            "but is too small to tell a fault from rounding"
         )
     return RunVerdict(VerdictKind.SAME, reason)
 

@@ -25,6 +25,7 @@ class Copies:
         self.new_files = folder / "new-files"  # what the run has written in their place
         self._copied: dict[Path, os.stat_result] = {}
         self._to_restore: set[Path] = set()
+        self._times: dict[Path, tuple[int, int]] = {}  # Trainer orders its checkpoints by them.
         self._bytes = 0
 
     def __contains__(self, path: Path) -> bool:
@@ -46,7 +47,13 @@ class Copies:
             self._copied[path] = status
             if restores:
                 self._to_restore.add(path)
+                self._keep_times(path)
+                self._keep_times(path.parent)
         return True
+
+    def _keep_times(self, path: Path) -> None:
+        status = path.lstat()
+        self._times.setdefault(path, (status.st_atime_ns, status.st_mtime_ns))
 
     def changed(self) -> list[Path]:
         """Returns the paths that differ from their copies now, each folder before its contents."""
@@ -59,6 +66,9 @@ class Copies:
             with contextlib.suppress(OSError):
                 self._restore(path, self._copied[path])
                 restored.append(path)
+        for path, times in self._times.items():
+            with contextlib.suppress(OSError):
+                os.utime(path, ns=times, follow_symlinks=False)
         return restored
 
     def _restore(self, path: Path, old: os.stat_result) -> None:

@@ -86,6 +86,7 @@ class Guard:
         self._created = created
         self._allowed = list(allowed)
         self._ignored = [folder.resolve(), Path("/proc"), Path("/sys"), *_compiler_caches()]
+        self._temporary = Path(tempfile.gettempdir()).resolve()
         self._written = Paths()
         self._is_ending = threading.Event()
         self._stack = contextlib.ExitStack()
@@ -140,6 +141,8 @@ class Guard:
         return None
 
     def _is_ignored(self, path: Path) -> bool:
+        if path.parent == self._temporary and path.match("seqsync-????????.log"):
+            return True  # A private daemon removes the oldest of its own logs.
         return "__pycache__" in path.parts or any(map(path.is_relative_to, self._ignored))
 
     def _permits(self, change: Change) -> bool:
