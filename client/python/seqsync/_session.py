@@ -129,6 +129,10 @@ class _Daemon(NamedTuple):
         """The default to ask the daemon for, or 0. The user's variables still override it."""
         if self.timeout is not None:
             return 0
+        # A private daemon reads these, and a longer default would replace them.
+        daemon_variables = "SEQSYNC_TIMEOUTS_STEP", "SEQSYNC_TIMEOUTS_JOIN"
+        if not self.is_shared and any(map(os.environ.get, daemon_variables)):
+            return 0
         return int(min(rendezvous.default_timeout() * 1000, _TIMEOUT_MAX_MS))
 
 
