@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from compare.test_command import start as start
 from launch_support import until
 
 FRAMEWORKS = Path(__file__).with_name("saving_trainers.py")
+WITHOUT_SECCOMP = sys.executable, Path(__file__).with_name("without_seccomp.py")
 
 
 @pytest.fixture
@@ -104,6 +106,47 @@ def test_it_lists_only_what_the_command_has_left(start, finish, place, out):
     (place.folder / "pipe").write_text("go on")
     assert "has written out/log.txt, whole/a seqsync-compare:" in finish(process, 2)
     assert (out / "log.txt").read_text() == "old\nmore\n"
+
+
+@pytest.mark.parametrize(
+    "code, verb",
+    [
+        ("import torch; torch.save({}, 'out/last.pt')", "overwrite"),
+        ("from safetensors.numpy import save_file; save_file({}, 'out/last.pt')", "overwrite"),
+        ("os.remove('out/step 9/model.pt')", "remove"),
+        ("shutil.rmtree('out', ignore_errors=True)", "remove"),
+        ("os.chdir('out'); open(b'last.pt', 'w')", "overwrite"),
+        ("os.truncate('out/last.pt', 0)", "overwrite"),
+        ("os.replace('out/log.txt', 'out/step 9/model.pt')", "overwrite"),
+    ],
+)
+def test_python_is_stopped_without_seccomp(start, finish, out, code, verb):
+    before = contents(out)
+    process = start(sys.executable, "-c", f"import os, shutil; {code}", under=WITHOUT_SECCOMP)
+    output = finish(process, 2)
+    assert contents(out) == before
+    assert "lacks the seccomp notifications" in output
+    assert re.search(f"stopped before it could {verb} .*--overwrite.* out/step 9", output)
+
+
+def test_a_harmless_command_runs_without_seccomp(start, finish, place, out):
+    before = contents(out)
+    code = (
+        "import os, shutil; shutil.copytree('out', 'part'); os.rename('part', 'whole'); "
+        "shutil.rmtree('whole'); open('out/log.txt', 'w'); os.system('echo > done')"
+    )
+    output = finish(start(sys.executable, "-c", code, under=WITHOUT_SECCOMP), 2)
+    assert output.count("lacks the seccomp notifications") == 1
+    assert "has written done seqsync-compare:" in output and "stopped before" not in output
+    assert contents(out) == before
+
+
+def test_a_file_of_another_program_is_new_without_seccomp(start, finish, place, out):
+    if not int(subprocess.check_output(["stat", "--format=%W", out])):
+        pytest.skip("this file system does not record when a file was created")
+    code = "import os; os.system('cp out/last.pt part'); os.rename('part', 'whole')"
+    finish(start(sys.executable, "-c", code, under=WITHOUT_SECCOMP), 2)
+    assert (place.folder / "whole").read_bytes() == (out / "last.pt").read_bytes()
 
 
 @pytest.mark.slow

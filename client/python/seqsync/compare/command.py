@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 from seqsync.compare import files, measures, report, verdict
-from seqsync.compare._guard.guard import CannotGuardError
 from seqsync.compare.runs import CommandRun, Ending, Runner
 from seqsync.compare.verdict import RunVerdict, VerdictKind
 
@@ -98,7 +97,7 @@ def _run(runner: Runner, name: str, split: int | None, has_dropout: bool) -> Com
     if not has_dropout:
         name += " without dropout"
     run = runner.run(name, split, has_dropout)
-    if run.written and runner.is_guarded:
+    if run.written and runner.sees_all_writes:
         _say(f"{name}: has written {files.listed(run.written)}")
     elif run.written:
         _say(f"{name}: it or another process has written {files.listed(run.written)}")
@@ -211,14 +210,6 @@ def _main(options: argparse.Namespace) -> int:
     try:
         result, runs, judged = _compare(runner, options.split)
         keeps_output = result.kind is not VerdictKind.SAME or runner.holds_files
-    except CannotGuardError as error:
-        runs = judged = [CommandRun("plain run", Ending.REFUSED, {})]
-        result = RunVerdict(
-            VerdictKind.UNDECIDED,
-            f"your files cannot be protected on this system ({error}), which needs the seccomp "
-            "filters of Linux 5.5. Give the command a new output folder, and turn the protection "
-            "off with --overwrite for the root folder",
-        )
     finally:
         if not keeps_output and not runner.holds_files:
             shutil.rmtree(folder, ignore_errors=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import functools
 import os
 import re
 import subprocess
@@ -12,7 +11,6 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from seqsync import _option_variables
 from seqsync.compare import _processes, files, records
@@ -75,6 +73,7 @@ class Runner:
     say: Callable[[str], None]
     overwritable: Sequence[Path] = ()  # the root folder turns the guard off
     holds_files: bool = False  # `folder` has the only copy of some file of the user's
+    _lacks_seccomp: bool = False
     _created: Created = field(default_factory=Created)
     _written: list[Path] = field(default_factory=list)
 
@@ -114,6 +113,34 @@ class Runner:
     def is_guarded(self) -> bool:
         return Path("/") not in self.overwritable
 
+    @property
+    def sees_all_writes(self) -> bool:
+        return self.is_guarded and not self._lacks_seccomp
+
+    def _start(
+        self, folder: Path, environment: dict[str, str], guard: Guard
+    ) -> subprocess.Popen[bytes]:
+        def launch(variables: dict[str, str]) -> subprocess.Popen[bytes]:
+            return subprocess.Popen(
+                self.command,
+                env=environment | variables,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,  # Ctrl-C reaches only this process
+            )
+
+        with (folder / "output.txt").open("ab") as output:
+            process = guard.start(launch) if self.is_guarded else launch({})
+        if guard.seccomp_error and not self._lacks_seccomp:
+            self._lacks_seccomp = True
+            self.say(
+                "this system lacks the seccomp notifications of Linux 5.5 "
+                f"({guard.seccomp_error.strerror}). Your files are protected from Python code, "
+                "torch.save and safetensors, but not from other native code or programs such as rm"
+            )
+        return process
+
     def _run_to_end(
         self, name: str, folder: Path, environment: dict[str, str], guard: Guard
     ) -> Ending:
@@ -121,17 +148,7 @@ class Runner:
         _processes.adopt_orphans()
         saves = SaveWatch(lambda: _processes.descendants(others))
         try:
-            with (folder / "output.txt").open("ab") as output:
-                launch: Callable[[], Any] = functools.partial(
-                    subprocess.Popen,
-                    self.command,
-                    env=environment,
-                    stdin=subprocess.DEVNULL,
-                    stdout=output,
-                    stderr=subprocess.STDOUT,
-                    start_new_session=True,  # Ctrl-C reaches only this process
-                )
-                process = guard.start(launch) if self.is_guarded else launch()
+            process = self._start(folder, environment, guard)
             ending = self._follow(name, process, folder, guard, saves)
             stopped = [x.pid for x in records.read_all(folder).values() if x.has_stopped]
             if still_open := saves.wait(stopped, self.timeout):
@@ -157,8 +174,10 @@ class Runner:
 
     def _written_files(self, guard: Guard, started: float) -> list[Path]:
         """Returns those in the working folder and in named folders first."""
-        found = guard.written() if self.is_guarded else files.written_since(self.command, started)
-        found = [path for path in found if not path.is_relative_to(self.folder.resolve())]
+        written = set(guard.written())
+        if not self.sees_all_writes:
+            written.update(files.written_since(self.command, started))
+        found = [path for path in written if not path.is_relative_to(self.folder.resolve())]
         folders = [Path.cwd(), *files.named_folders(self.command)]
         return sorted(found, key=lambda path: (not any(map(path.is_relative_to, folders)), path))
 

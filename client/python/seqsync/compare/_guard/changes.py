@@ -1,4 +1,4 @@
-"""Says what a held system call would do, and to which files."""
+"""Says what a held system call or a call in Python would do, and to which files."""
 
 from __future__ import annotations
 
@@ -8,9 +8,13 @@ import os
 import re
 import struct
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from seqsync.compare._guard.seccomp import WRITE_FLAGS, HeldCall
+
+AUDIT_EVENTS = frozenset(
+    "open os.truncate os.remove os.rmdir os.rename os.link os.mkdir os.symlink".split()
+)
 
 _AT_FDCWD = -100
 _PATH_MAX = 4096
@@ -73,6 +77,37 @@ def changes_of(call: HeldCall) -> list[Change]:  # noqa: C901 (one case for each
         case "symlinkat":
             created = caller.path(third, second)
     return [Change(Action.CREATE, _entry(created))]
+
+
+def changes_of_event(event: str, arguments: tuple[Any, ...]) -> list[Change]:
+    """Returns the changes that one of `AUDIT_EVENTS` announces in this process."""
+    match event, *arguments:
+        case "open", name, _, flags if flags & WRITE_FLAGS and not isinstance(name, int):
+            # `tempfile` names the folder here, and its opener then announces the file.
+            return [] if os.path.isdir(name) else _opening(_own_path(name), flags)
+        case "os.truncate", int(descriptor), _:
+            return [Change(Action.UPDATE, _target(Path(f"/proc/self/fd/{descriptor}")))]
+        case "os.truncate", name, _:
+            return _opening(_own_path(name), os.O_TRUNC)
+        case "os.remove" | "os.rmdir", name, folder:
+            return [Change(Action.REMOVE, _entry(_own_path(name, folder)))]
+        case "os.rename", source, target, source_folder, target_folder:
+            return _renaming(_own_path(source, source_folder), _own_path(target, target_folder))
+        case "os.link", source, target, source_folder, target_folder:
+            return _linking(_own_path(source, source_folder), _own_path(target, target_folder))
+        case ("os.mkdir", name, _, folder) | ("os.symlink", _, name, folder):
+            return [Change(Action.CREATE, _entry(_own_path(name, folder)))]
+    return []
+
+
+def changes_of_save(name: str | os.PathLike[str]) -> list[Change]:
+    """Returns the changes of a library that may write through a symbolic link, or replace it."""
+    path = _own_path(name)
+    return [Change(Action.OVERWRITE, _target(path)), Change(Action.OVERWRITE, _entry(path))]
+
+
+def _own_path(name: str | bytes | os.PathLike[str], folder: int = _AT_FDCWD) -> Path:
+    return Path("/proc/self", "cwd" if folder < 0 else f"fd/{folder}", os.fsdecode(name))
 
 
 def _opening(path: Path, flags: int) -> list[Change]:

@@ -8,18 +8,23 @@ An error would not do, since trainers ignore errors when they remove old checkpo
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import stat
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+from seqsync.compare._guard import births
 from seqsync.compare._guard.changes import Action, Change, changes_of
 from seqsync.compare._guard.copies import Copies
-from seqsync.compare._guard.seccomp import HeldCall, Listener
+from seqsync.compare._guard.questions import QuestionServer
+from seqsync.compare._guard.seccomp import Listener
+from seqsync.compare.probe import GUARD_VARIABLE
 
 Result = TypeVar("Result")
 
@@ -28,12 +33,8 @@ _PATHS_MAX = 100_000
 _SHARED_MEMORY = Path("/dev/shm")
 
 
-class CannotGuardError(Exception):
-    """This system does not let the tool see what a command does to files."""
-
-
 class Refusal(NamedTuple):
-    thread: int  # which waits in its system call
+    thread: int  # which waits in its system call, or the process that waits for an answer
     change: Change | None  # None if its arguments could not be read
     error: Exception | None = None
 
@@ -49,6 +50,9 @@ class Paths:
         if len(self._paths) > _PATHS_MAX:  # Most are gone, such as a loader's shared memory.
             self._paths = dict.fromkeys(self.existing()[-_PATHS_MAX // 2 :])
 
+    def __contains__(self, path: Path) -> bool:
+        return path in self._paths
+
     def existing(self) -> list[Path]:
         return list(filter(os.path.lexists, self._paths))
 
@@ -63,6 +67,16 @@ class Created(Paths):
     def __init__(self) -> None:
         super().__init__()
         self._old_inodes: set[int] = set()
+        self._copied = Paths()
+        self._since = time.time_ns()
+
+    def note_copy(self, path: Path) -> None:
+        """Notes an old file that may be put back, after which it would look new."""
+        self._copied.add(path)
+
+    def is_new(self, path: Path) -> bool:
+        """Returns whether any process has created the file since the tool began."""
+        return path not in self._copied and births.is_created_since(path, self._since)
 
     def note_link(self, source: Path) -> None:
         if not self.covers(source) and source.exists():
@@ -83,6 +97,7 @@ class Guard:
     def __init__(self, folder: Path, created: Created, allowed: Iterable[Path]) -> None:
         self.copies = Copies(folder)
         self.refusals: list[Refusal] = []
+        self.seccomp_error: OSError | None = None  # With one, it sees only what Python changes.
         self._created = created
         self._allowed = list(allowed)
         self._ignored = [folder.resolve(), Path("/proc"), Path("/sys"), *_compiler_caches()]
@@ -91,18 +106,23 @@ class Guard:
         self._is_ending = threading.Event()
         self._stack = contextlib.ExitStack()
 
-    def start(self, launch: Callable[[], Result]) -> Result:
-        """Calls `launch` in a thread of its own, since a filter can never be taken off a thread."""
+    def start(self, launch: Callable[[dict[str, str]], Result]) -> Result:
+        """Calls `launch` with the further environment variables that the command needs.
+
+        A filter can never be taken off a thread, so it gets a thread of its own.
+        """
         filtered = self._stack.enter_context(ThreadPoolExecutor(1))
         try:
             listener = filtered.submit(Listener).result()
         except OSError as error:
-            raise CannotGuardError(error.strerror) from None
+            self.seccomp_error = error
+            server = QuestionServer()
+            self._stack.callback(server.close)
+            self._start_thread(lambda: self._serve_questions(server))
+            return launch({GUARD_VARIABLE: server.name})
         self._stack.callback(listener.close)
-        serving = threading.Thread(target=self._serve, args=[listener])
-        serving.start()
-        self._stack.callback(serving.join)
-        return filtered.submit(launch).result()
+        self._start_thread(lambda: self._serve_calls(listener))
+        return filtered.submit(launch, {}).result()
 
     def close(self) -> None:
         self._is_ending.set()
@@ -118,26 +138,40 @@ class Guard:
                     files.add(file)
         return files.existing()
 
-    def _serve(self, listener: Listener) -> None:
+    def _start_thread(self, serve: Callable[[], None]) -> None:
+        serving = threading.Thread(target=serve)
+        serving.start()
+        self._stack.callback(serving.join)
+
+    def _serve_calls(self, listener: Listener) -> None:
         while not self._is_ending.is_set():
             if not (call := listener.next_call(_POLL_SECONDS)):
                 continue
-            if not (refusal := self._refusal_of(call)):
+            if not (refusal := self._refusal_of(call.thread, functools.partial(changes_of, call))):
                 listener.allow(call)
             elif listener.is_waiting(call):
                 self.refusals.append(refusal)
 
-    def _refusal_of(self, call: HeldCall) -> Refusal | None:
+    def _serve_questions(self, server: QuestionServer) -> None:
+        while not self._is_ending.is_set():
+            if not (question := server.next_question(_POLL_SECONDS)):
+                continue
+            if refusal := self._refusal_of(question.pid, question.changes.copy):
+                self.refusals.append(refusal)
+            else:
+                server.allow(question)
+
+    def _refusal_of(self, thread: int, read_changes: Callable[[], list[Change]]) -> Refusal | None:
         change = None
         try:
-            changes = [each for each in changes_of(call) if not self._is_ignored(each.path)]
+            changes = [each for each in read_changes() if not self._is_ignored(each.path)]
             for change in changes:
                 if not self._permits(change):
-                    return Refusal(call.thread, change)
+                    return Refusal(thread, change)
             for change in changes:
                 self._note(change)
         except Exception as error:  # such as a full disk; the call must not go on unchecked
-            return Refusal(call.thread, change, error)
+            return Refusal(thread, change, error)
         return None
 
     def _is_ignored(self, path: Path) -> bool:
@@ -157,6 +191,8 @@ class Guard:
             return True
         if not os.path.lexists(path):
             return True
+        if self.seccomp_error and self._created.is_new(path):  # such as the output of a compiler
+            return True
         mode = path.lstat().st_mode
         if stat.S_ISDIR(mode):
             if action is Action.RENAME and path not in self.copies:
@@ -165,6 +201,7 @@ class Guard:
                 return True
         elif not stat.S_ISREG(mode) and not stat.S_ISLNK(mode):  # a device, a pipe or a socket
             return True
+        self._created.note_copy(path)
         # Other programs may be writing to a database too, so that is not put back.
         return self.copies.keep(path, restores=action is not Action.UPDATE)
 

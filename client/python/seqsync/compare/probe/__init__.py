@@ -11,6 +11,7 @@ imports `seqsync.torch`.
     _graphs.py     the types and weights in the autograd graphs
     _memory.py     the peak of memory, and when it is reached
     _dropout.py    turns dropout off, if the command asks for that
+    _writes.py     asks the guard before a file is changed, on a system without seccomp
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from types import ModuleType
 
 from seqsync import _patches
 
+GUARD_VARIABLE = "_SEQSYNC_COMPARE_GUARD"  # names the guard's socket, if it has one
 _RANK_VARIABLES = "LOCAL_RANK", "RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"
 
 
@@ -32,6 +34,10 @@ def install() -> None:
     random.seed(seed)
     _patches.after_import("numpy.random", lambda module: module.seed(seed))
     _patches.after_import("torch", functools.partial(_watch, seed))
+    if socket_name := os.environ.get(GUARD_VARIABLE):
+        from seqsync.compare.probe import _writes
+
+        _writes.install(socket_name)
 
 
 def _seed() -> int:
