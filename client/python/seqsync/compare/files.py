@@ -30,7 +30,7 @@ def named_folders(command: Sequence[str]) -> list[Path]:
 
 
 def _words_in_configuration(name: str) -> list[str]:
-    if not name.endswith(_CONFIGURATIONS) or not os.path.isfile(name):
+    if not name.lower().endswith(_CONFIGURATIONS) or not os.path.isfile(name):
         return []
     try:
         with open(name, "rb") as file:
