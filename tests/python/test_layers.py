@@ -37,7 +37,7 @@ IMPORTS = {
     "torch._models.model_state": "torch._core torch._transport.group torch._transport.parts",
     "torch._models.parallelize": "integrations.accelerate integrations.trainer torch._plan "
     "torch._core",
-    "torch._split": "torch._core torch._sharded torch._transport.group "
+    "torch._split": "_waits torch._core torch._sharded torch._transport.group "
     "torch._transport.memory torch._transport.parts torch._models torch._internals.profiling",
     "torch._models": "torch._internals.dynamo torch._plan torch._core torch._sharded "
     "torch._transport.group",

@@ -14,12 +14,13 @@ from seqsync.errors import Error, warn
 KEEP_ATTENTION = "SEQSYNC_KEEP_ATTENTION"
 TILE_TOKENS = "SEQSYNC_TILE_TOKENS"
 SPLIT_ABOVE = "SEQSYNC_SPLIT_ABOVE"
+SPLIT_CALLS = "SEQSYNC_SPLIT_CALLS"
 SPLIT_PREDICTIONS = "SEQSYNC_SPLIT_PREDICTIONS"  # `parallelize(trainer)` reads it too
 
 
 def values() -> dict[str, str]:
     """Returns the variables that all ranks must share, with "" for one that is not set."""
-    names = KEEP_ATTENTION, TILE_TOKENS, SPLIT_ABOVE, SPLIT_PREDICTIONS
+    names = KEEP_ATTENTION, TILE_TOKENS, SPLIT_ABOVE, SPLIT_CALLS, SPLIT_PREDICTIONS
     return {name: os.environ.get(name, "").strip() for name in names}
 
 
@@ -51,6 +52,14 @@ def threshold() -> int | None:
             "CONFIG",
         )
     return int(text) if text else None
+
+
+def split_calls() -> str:
+    """Returns which calls SEQSYNC_SPLIT splits: "training", "all", or "" for the default."""
+    text = os.environ.get(SPLIT_CALLS, "").strip()
+    if text not in ("", "training", "all"):
+        raise Error(f"{SPLIT_CALLS} is {text!r}; set it to training or all, or unset it", "CONFIG")
+    return text
 
 
 def warn_of_unused_threshold() -> None:

@@ -427,6 +427,16 @@ def new_modules(notice: Callable[[Any], None]) -> None:
     framework_methods(torch.nn.Module, {"__setstate__": set_state})
 
 
+def module_calls(kind: type, call: Function) -> None:
+    """Has the modules of one class run `call` at each call, unless the class has its own method.
+
+    A hook could not take the call over, and would be copied and pickled with its module.
+    """
+    name = "_call_impl"
+    if getattr(kind, name) is getattr(sys.modules["torch.nn"].Module, name):
+        setattr(kind, name, call)
+
+
 def module_pickling(reduce_module: Function, reduce_weight: Function) -> None:
     """Wraps `__reduce_ex__` of modules and weights. Many classes have their own `__getstate__`."""
     nn = sys.modules["torch.nn"]
@@ -621,10 +631,10 @@ def before_optimizer_step(notice: Callable[[object], None], after_closure: bool 
     sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(hook)
 
 
-def after_optimizer_step(notice: Callable[[], None]) -> None:
+def after_optimizer_step(notice: Callable[[Any], None]) -> None:
     """Likewise afterwards. Lightning's training step runs inside that of its optimizer."""
     register = sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook
-    register(lambda *_: notice())
+    register(lambda optimizer, *_: notice(optimizer))
 
 
 def training_events(

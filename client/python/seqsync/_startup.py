@@ -100,9 +100,9 @@ def _in_turns(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Call
 
     session = SplitRun(value, on_use)
 
-    def after_step() -> None:
+    def after_step(optimizer: Any) -> None:
         tree.set(Flag.USED)  # or else the session says why not
-        session.after_step()
+        session.after_step(optimizer)
 
     def before_use(trainer: Any) -> Callable[[], _patches.Patch]:
         from seqsync.integrations.turns.trainer import attach
@@ -110,6 +110,7 @@ def _in_turns(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Call
         return attach(session, trainer)
 
     Wrappers(session).install()
+    _patches.excepthook(session.after_error)
     _patches.after_import(
         "torch.optim.optimizer", lambda _: _patches.after_optimizer_step(after_step)
     )

@@ -166,7 +166,7 @@ class Ledger:
         self.store = None
 
 
-def collectives_begun(beside: Ledger) -> dict[str, int]:
+def collectives_begun(beside: Ledger | None) -> dict[str, int]:
     """Their number in each other job of this process."""
     return {each.job: each.collectives for each in list(_ledgers) if each is not beside}
 

@@ -15,9 +15,9 @@ from seqsync.integrations import group_size
 
 VARIABLE = "SEQSYNC_SPLIT"
 _NO_MODEL = (
-    "no model that is in DDP, FSDP2 or DeepSpeed, or that accelerate or Fabric has prepared, has "
-    "had a call with gradients. FSDP1 and calls of single layers are not split. Wrap or prepare "
-    "the model that has the layers, also if only a LoRA beside it is trained, and call that model"
+    "no module with a stack of layers has had a long call with gradients on all ranks. Call the "
+    "model itself, and not its forward method or its single layers. A model without such a stack, "
+    "or an nn.Sequential, needs a wrapper such as DDP"
 )
 
 _log = logging.getLogger("seqsync")
@@ -29,6 +29,7 @@ class SplitRun:
     def __init__(self, value: str, on_use: Callable[[], None]) -> None:
         self._value = value
         self._on_use = on_use
+        self._has_started = False
         self._reported: set[str] = set()
         self._is_explained = False  # the log says what is split, or why nothing is
         self._why_whole: str | None = None  # the first training call that was not split
@@ -49,20 +50,29 @@ class SplitRun:
     def threshold(self) -> int | None:
         return _option_variables.threshold()
 
+    def calls(self) -> str:
+        return _option_variables.split_calls()
+
     def note_accelerator(self, accelerator: Any) -> None:
         self._accelerator = weakref.ref(accelerator)
 
     def note_module(self, module: Any) -> None:
         self._modules[id(module)] = module
 
-    def built_modules(self) -> list[Any]:
-        """Returns the modules with submodules that this process has built, copied or loaded."""
-        found = (reference() for reference in self._modules.valuerefs())
-        return [module for module in found if module is not None]
+    def find_models(self) -> None:
+        """Looks at the modules that this process has built, copied or loaded lately."""
+        if not self._modules or self.is_off() or not _distributed() or self.calls() == "training":
+            return
+        from seqsync.torch._split.calls import finding
+
+        built, self._modules = self._modules, weakref.WeakValueDictionary()
+        found = (reference() for reference in built.valuerefs())
+        finding.look_at([module for module in found if module is not None], self)
 
     def start(self) -> dict[str, Any]:
         """Returns the options for memory, before a model's first turn. Collective."""
         self._on_use()
+        self._has_started = True
         if accelerator := self._accelerator and self._accelerator():
             _check_no_other_parallelism(accelerator)
         return _option_variables.memory_options()
@@ -76,15 +86,28 @@ class SplitRun:
     def note_whole(self, reason: str) -> None:
         self._why_whole = self._why_whole or reason
 
-    def after_step(self) -> None:
+    def after_step(self, optimizer: Any) -> None:
         """Says at the first optimizer step why nothing has been split."""
-        if self._is_explained or self.is_off() or not _is_rank_0():
+        if self._is_explained:
+            return
+        self.find_models()
+        # Loading a distributed checkpoint makes a step with a rate of 0, to create the state.
+        if _is_rank_0() and any(group.get("lr") != 0 for group in optimizer.param_groups):
+            self._explain("before the first optimizer step")
+
+    def after_error(self, error: BaseException) -> None:
+        """Likewise if the script has run out of memory before that step."""
+        if "out of memory" in str(error) and not self._has_started:
+            self._explain("so far")
+
+    def _explain(self, when: str) -> None:
+        if self._is_explained or self.is_off():
             return
         self._is_explained = True
         adapters = sys.modules.get("seqsync.torch._models.turns.adapter")
         if not (adapters and adapters.process.has_loop):
-            text = f"{VARIABLE}={self._value} has split nothing before the first optimizer step"
-            warn(f"{text}: {self._why_whole or _NO_MODEL}")
+            reason = self._why_whole or _NO_MODEL
+            warn(f"{VARIABLE}={self._value} has split nothing {when}: {reason}")
 
     def report(self, text: str) -> None:
         if text not in self._reported and _is_rank_0():

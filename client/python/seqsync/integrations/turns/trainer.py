@@ -1,7 +1,7 @@
 """Tells the turns what only a Trainer of transformers knows. Its steps run once, as any script's.
 
-All ranks make the same calls in a step, so those without gradients are split too. That covers
-evaluation, and the teachers and reference models that the trainer has as attributes.
+All ranks usually make the same calls in a step. So there, calls of any length are offered, also
+with sharded weights, and a rank waits for the others as long as their process group would.
 """
 
 from __future__ import annotations
@@ -43,7 +43,6 @@ class _Steps:
         self._session = session
         self._trainer = trainer
         self._seen: weakref.WeakSet[nn.Module] = weakref.WeakSet()
-        self._has_trained = False
         self._predictions = Predictions(trainer)
         wrap_method(trainer, "training_step", self._train)
         wrap_method(trainer, "prediction_step", self._predict)
@@ -60,6 +59,7 @@ class _Steps:
             if model not in self._seen:
                 self._seen.add(model)
                 watching.watch_if_new(model, self._session)
+        self._session.find_models()
         with entry.calling_together(main, reads_only_loss):
             yield
 
@@ -69,9 +69,6 @@ class _Steps:
         with contextlib.ExitStack() as stack:
             trainer = self._trainer
             stack.enter_context(self.step(trainer.model, _reads_only_loss(trainer)))
-            if not self._has_trained:
-                self._has_trained = True
-                stack.enter_context(watching.finding_models(self._session))
             stack.enter_context(late_metrics.if_known(self._trainer))
             return step(*args, **kwargs)
 

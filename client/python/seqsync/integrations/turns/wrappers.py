@@ -10,6 +10,7 @@ from types import ModuleType
 from typing import Any
 
 from seqsync import _patches
+from seqsync.errors import warn
 from seqsync.integrations import versions
 from seqsync.integrations.turns.session import SplitRun
 
@@ -37,6 +38,11 @@ class Wrappers:
             "torch.nn.parallel.distributed": ("DistributedDataParallel", {"__init__": self.ddp}),
             "torch.distributed.fsdp._fully_shard._fsdp_state": fsdp,
             "torch.distributed._composable.fsdp._fsdp_state": fsdp,  # before PyTorch 2.6
+            "torch.distributed._composable.replicate": (
+                "_ReplicateState",
+                {"record_init_args": self.replicate},
+            ),
+            "torch.optim.optimizer": ("Optimizer", {"__init__": self.optimizer}),
             "deepspeed.runtime.engine": ("DeepSpeedEngine", {"__init__": self.deepspeed}),
             "colossalai.booster.booster": ("Booster", {"boost": self.colossalai}),
             "accelerate.accelerator": ("Accelerator", accelerate),
@@ -55,6 +61,7 @@ class Wrappers:
             from seqsync.torch._split.calls import watching
 
             watching.watch(model, self._session, optimizer)
+            self._session.find_models()
 
     def _is_wanted(self) -> bool:
         return not self._thread.is_preparing and not self._session.is_off()
@@ -65,6 +72,20 @@ class Wrappers:
     def ddp(self, original: Method, ddp: Any, *args: Any, **kwargs: Any) -> None:
         original(ddp, *args, **kwargs)
         self._watch(ddp)
+
+    def replicate(
+        self, original: Method, state: object, module: Any, *args: Any, **kwargs: Any
+    ) -> None:
+        original(state, module, *args, **kwargs)
+        if not self._session.is_off():
+            from seqsync.torch._split.calls import watching
+
+            watching.watch_replicated(module, self._session)
+
+    def optimizer(self, original: Method, *args: Any, **kwargs: Any) -> None:
+        """A script that averages its own gradients gives no other sign that it trains."""
+        original(*args, **kwargs)
+        self._session.find_models()
 
     def fully_shard(
         self, original: Method, state: object, modules: Any, *args: Any, **kwargs: Any
@@ -79,8 +100,16 @@ class Wrappers:
     def deepspeed(self, original: Method, engine: Any, *args: Any, **kwargs: Any) -> None:
         versions.check("deepspeed")
         original(engine, *args, **kwargs)
-        if type(engine).__name__ != "PipelineEngine":  # which calls the stages itself
+        if not any(base.__name__ == "PipelineEngine" for base in type(engine).__mro__):
             self._watch(engine)
+        elif not self._session.is_off():
+            from seqsync.torch._split.calls import finding
+
+            self._session.find_models()
+            finding.ignore(engine.module)
+            reason = "DeepSpeed's pipeline engine calls the stages itself; use ZeRO in its place"
+            self._session.note_whole(reason)
+            warn(f"{type(engine.module).__name__} runs unsplit, since {reason}")
 
     def colossalai(self, original: Method, booster: Any, *args: Any, **kwargs: Any) -> Any:
         """Its plugins for DDP and FSDP use those wrappers. Of the others, only ZeRO is known."""

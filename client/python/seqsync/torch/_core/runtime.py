@@ -123,6 +123,10 @@ class Runtime:
         """Returns whether the next step will copy some from rank 0, with all groups."""
         return bool(self.weights.new(self._weights(self.parameters.by_name())))
 
+    def keep_new_weights(self) -> None:
+        """Lets this rank keep its values of the weights that the script has added or replaced."""
+        self.weights.remember(self._weights(self.parameters.by_name()))
+
     def equalize(self, overwrites: bool = True) -> None:
         """Gives all ranks the parameters and buffers of rank 0. Collective.
 
@@ -194,7 +198,8 @@ class Runtime:
                 self.parameters.compare(self.step_count, used, self.group)
                 self._compared_step = self.step_count
         except Error as error:
-            if self.jobs.world:  # or the other groups would wait for this one's gradients
+            # The other groups would otherwise wait for this one's gradients.
+            if self.jobs.world and not self.jobs.has_independent_groups:
                 self.jobs.world.abort(error)
             raise
         return differing

@@ -462,6 +462,26 @@ def accumulation_hooks(parameter: Tensor) -> list[Any]:
     return [*on_node, *(parameter._post_accumulate_grad_hooks or {}).values()]
 
 
+def gradient_hook_tables(parameter: Tensor, with_node: bool) -> list[dict[int, Any]]:
+    """The tables of the Python hooks of `parameter`, and of its autograd node, that have any."""
+    tables: list[Any] = [parameter._backward_hooks, parameter._post_accumulate_grad_hooks]
+    if with_node:
+        with torch.enable_grad():
+            node = torch.autograd.graph.get_gradient_edge(parameter).node
+        for register in node.register_prehook, node.register_hook:
+            handle: Any = register(print)
+            with handle:
+                tables.append(handle.hooks_dict_ref())
+    return list(filter(None, tables))
+
+
+def run_accumulation_hooks(parameter: Tensor) -> None:
+    """Calls those of `register_post_accumulate_grad_hook`, as FSDP2 does for a shard."""
+    with torch.no_grad():
+        for hook in list((parameter._post_accumulate_grad_hooks or {}).values()):
+            hook(parameter)
+
+
 def hook_tables(module: nn.Module | None) -> dict[str, Any]:
     """The ordered tables of a module's hooks, or with None of those that every module has."""
     if module is None:
@@ -709,6 +729,26 @@ def running_ddp() -> Any:
 def outside_ddp() -> contextlib.AbstractContextManager[None]:
     """Has `running_ddp` and torch.compile see no DDP, as on a rank whose call has returned."""
     return patched(nn.parallel.DistributedDataParallel, "_active_ddp_module", None)
+
+
+def _replication_state(module: nn.Module) -> Any:
+    return sys.modules["torch.distributed._composable.replicate"].replicate.state(module)
+
+
+def remove_replication_hooks(module: nn.Module) -> None:
+    """Removes the two hooks in which `replicate` runs DDP."""
+    state = _replication_state(module)
+    for table in module._forward_pre_hooks, module._forward_hooks:
+        for key in [key for key, x in table.items() if getattr(x, "__self__", None) is state]:
+            del table[key]
+
+
+def replication_of(module: nn.Module) -> tuple[Any, Any]:
+    """The state that `replicate` has for `module`, and its DDP. It is collective the first time."""
+    state = _replication_state(module)
+    if not state.has_initialized:
+        state.lazy_init()
+    return state, state._ddp
 
 
 def arm_ddp(ddp: Any, loss: Tensor) -> Tensor:

@@ -230,6 +230,7 @@ TURNS = Feature(
         "torch.utils._python_dispatch": "_get_current_dispatch_mode_stack _pop_mode _push_mode",
     },
     attributes={
+        "torch.distributed._composable.replicate": "_ddp",
         "torch.distributed.algorithms.join": "_join_config",
         "torch.nn.parallel.distributed": "_comm_hooks",
     },

@@ -70,6 +70,8 @@ _PICKLED_ATTRIBUTES = "context", "per_rank", "has_warned", "was_asked", "roots",
 _ANY_MODEL = Family()
 
 _adapters: weakref.WeakSet[Adapter] = weakref.WeakSet()
+# They get each model that the script itself hands to seqsync, so that SEQSYNC_SPLIT lets go of it.
+before_parallelize: set[Callable[[nn.Module], None]] = set()
 
 
 class _Thread(threading.local):
@@ -144,6 +146,8 @@ def enter(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
 @in_graphs(enter)
 def _enter_in_graph(module: nn.Module, forward: Method, args: Args, kwargs: Kwargs) -> object:
     """Inside a call, `enter` has work to do only for a root or a model of transformers."""
+    if running.call is None and hasattr(module, "_seqsync_stays_in_graphs"):
+        return forward(*args, **kwargs) if running.turn is None else NotImplemented
     if running.call is None and not _thread.is_routed:
         return NotImplemented
     if hasattr(module, "_seqsync") or hasattr(type(module), "base_model_prefix"):
@@ -186,6 +190,19 @@ def _is_lightning_step(module: nn.Module) -> bool:
     return package in ("lightning", "pytorch_lightning") and "forward" in vars(module)
 
 
+@in_graphs(_keep_wrapped)
+def _keep_wrapped_in_graph(module: nn.Module, call: Method, args: Args, kwargs: Kwargs) -> object:
+    if running.turn is None and hasattr(module, "_seqsync_stays_in_graphs"):
+        return call(*args, **kwargs)
+    return NotImplemented
+
+
+def take_from_variable(model: nn.Module) -> None:
+    """Precedes `parallelize` and `turns`, which overrule SEQSYNC_SPLIT."""
+    for release in before_parallelize:
+        release(model)
+
+
 class Adapter(AdapterState):
     """Routes the calls of one parallelized model."""
 
@@ -225,6 +242,15 @@ class Adapter(AdapterState):
         if self.samples_differ:  # the script may never call the model itself
             self.context.runtime.note_call(self.per_rank)
             self.context.runtime.track(collective=False)
+
+    def keep_graphs_whole(self) -> None:
+        """Has the wrappers break no graph of `torch.compile` outside a turn."""
+        for module in self.members:
+            vars(module)["_seqsync_stays_in_graphs"] = True
+
+    def end(self) -> None:
+        """Lets the model get another adapter, after its wrappers have been removed."""
+        _adapters.discard(self)
 
     def wrap_single_layers(self) -> None:
         """Wraps the layers that no submodule contains, so that a `split` block sees their calls."""

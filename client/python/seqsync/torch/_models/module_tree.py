@@ -50,9 +50,20 @@ def listed_modules(model: nn.Module) -> set[nn.Module]:
 
 def is_stack(module: nn.Module) -> bool:
     """A stack is a list of layers that all have submodules, like the blocks of a transformer."""
-    if not isinstance(module, nn.ModuleList | nn.Sequential):
+    if not (isinstance(module, nn.ModuleList | nn.Sequential) or _is_dict_of_layers(module)):
         return False
     return _has_children(module) and all(map(_has_children, module.children()))
+
+
+def _is_dict_of_layers(module: nn.Module) -> bool:
+    """A `ModuleDict` may also hold whole models, such as a generator and a critic."""
+    if not isinstance(module, nn.ModuleDict):
+        return False
+    if all(map(str.isdecimal, module)):
+        return True
+    layers = list(module.children())
+    are_alike = len(layers) > 1 and len(set(map(type, layers))) == 1
+    return are_alike and not any(map(has_stack, layers))
 
 
 def _has_children(module: nn.Module) -> bool:

@@ -12,7 +12,7 @@ from torch import nn
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import private_names
-from seqsync.torch._models.adapter import Adapter, install_adapter
+from seqsync.torch._models.adapter import Adapter, install_adapter, take_from_variable
 from seqsync.torch._models.memory_options import MemoryOptions
 from seqsync.torch._models.report import Report
 from seqsync.torch._models.separate.adapter import SeparateAdapter
@@ -150,6 +150,7 @@ def parallelize(
             f"parallelize takes a torch.nn.Module or a Trainer of transformers, not "
             f"{type(model).__name__}; Lightning has seqsync.integrations.lightning.SeqSyncStrategy"
         )
+    take_from_variable(model)
     if Adapter.of(model):
         raise Error("the model is already parallelized; call parallelize once")
     if min_ranks and per_rank_batches:

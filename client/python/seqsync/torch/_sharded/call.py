@@ -72,6 +72,7 @@ class RunningTurn(NamedTuple):
     line: str  # of that call, since the pass may run on another thread
     is_split: bool  # or else it is the pass of the short calls, which run whole
     needs_padding: bool  # the script may read the outputs at padded positions
+    may_run_whole: bool  # so an error is better than a warning of other results
 
 
 class _Running(threading.local):

@@ -24,7 +24,7 @@ import enum
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -54,6 +54,7 @@ class Phase(enum.Enum):
 # The phases that may follow each phase. In addition, a call may end in any phase.
 TRANSITIONS = {
     Phase.NEW: {Phase.IN_DDP, Phase.WHOLE, Phase.AS_SCRIPT, Phase.AGREEING},
+    Phase.WHOLE: {Phase.NEW},
     Phase.AGREEING: {Phase.WHOLE, Phase.AS_SCRIPT, Phase.RELAY, Phase.REPLAY},
     Phase.RELAY: {Phase.FORWARD, Phase.BACKWARD, Phase.REPLAY, Phase.HOLDING, Phase.NEW},
     Phase.REPLAY: {Phase.FORWARD, Phase.BACKWARD, Phase.RETURNED, Phase.RELEASED, Phase.NEW},
@@ -71,6 +72,14 @@ BUSY = Phase.AGREEING, Phase.RELAY, Phase.REPLAY, *PASSES
 AWAITING_BACKWARD = Phase.HOLDING, Phase.RETURNED, Phase.RELEASED
 
 Release = Callable[[str | None], None]
+
+
+class OfferTerms(NamedTuple):
+    """Describes a call that other ranks need not make. See Note [Offers] in calls/offers.py."""
+
+    is_in_trainer: bool
+    is_checkpointed: bool  # it is the first run or the recomputation of a reentrant checkpoint
+    kind: object  # after a backward pass, calls of this kind count as training; None if never
 
 
 class _Thread(threading.local):
@@ -95,6 +104,11 @@ class CallState:
         self.model = model
         self.script_thread = threading.get_ident()
         self.obstacle: str | None = None  # the first reason why the running pass cannot be a turn
+        self.is_obstacle_lasting = False  # it may show in any turn, so no later call tries turns
+        self.runs_collectives = True  # of the model, in the running pass; or else they stop it
+        self.offer: OfferTerms | None = None
+        # While the call can still begin again, this undoes what its turns have done to the job.
+        self.rewind: Callable[[], None] | None = None
         self._phase = Phase.NEW
         self._release: Callable[[], Release | None] = lambda: None
         _calls[id(self)] = self
@@ -181,6 +195,18 @@ def of_thread(*phases: Phase) -> CallState | None:
         if call.phase in phases:
             return call
     return None
+
+
+def all_of_thread(phase: Phase) -> list[CallState]:
+    return [call for call in _thread.calls if call.phase is phase]
+
+
+def is_for_main_thread() -> bool:
+    """Returns whether this is the main thread, or one of autograd that works for it."""
+    main = threading.main_thread().ident
+    if threading.get_ident() == main:
+        return True
+    return compat.in_backward() and _threads_in_backward == {main}
 
 
 def is_busy() -> bool:

@@ -160,7 +160,8 @@ def _warn_of_cache(model: nn.Module, shared: Pass, positions: Tensor | None) -> 
 
     transformers looks for packed documents only if it has no cache, as in a split call.
     """
-    if positions is None or has_warned("dropped cache", model):
+    may_run_whole = running.turn is not None and running.turn.may_run_whole
+    if positions is None or (has_warned("dropped cache", model) and not may_run_whole):
         return
     if model.training and model.is_gradient_checkpointing:  # which turns the cache off as well
         return
@@ -168,6 +169,11 @@ def _warn_of_cache(model: nn.Module, shared: Pass, positions: Tensor | None) -> 
     if rows.ndim == 3:
         rows = rows[0]  # the first axis has the positions in the text
     starts_document = (rows.diff() != 1) & shared.original_tokens(rows.shape)[:, 1:]
+    if starts_document.any() and may_run_whole:
+        raise UnsupportedError(
+            "position_ids mark packed documents, which the model ignores while it has a KV cache; "
+            "pass use_cache=False"
+        )
     if starts_document.any():
         warn(
             "position_ids mark packed documents, which a split call keeps apart; without seqsync, "

@@ -20,7 +20,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
 from seqsync.torch._internals.private_names import TURNS
-from seqsync.torch._models.adapter import Adapter, install_adapter
+from seqsync.torch._models.adapter import Adapter, install_adapter, take_from_variable
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.comparison import Comparison
 from seqsync.torch._models.hooks import count_hooks
@@ -208,6 +208,8 @@ def adapters_for(
     # The largest come first, since one model may contain another.
     for model in sorted(models, key=lambda x: -len(list(wrappers.unwrap(x).modules()))):
         module = wrappers.unwrap(model)
+        if not keeps_weights:  # which only SEQSYNC_SPLIT asks for
+            take_from_variable(module)
         if can_be_called(module):
             adapter = _adapter_for(module, kind, cp_size, memory_options, options)
             adapter.is_in_zero |= wrappers.has_zero(model)

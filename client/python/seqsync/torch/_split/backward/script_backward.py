@@ -6,6 +6,7 @@ whether the loss also uses the model's weights, and which gradients the script h
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
 from collections.abc import Callable, Sequence
@@ -20,7 +21,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns.adapter import process
 from seqsync.torch._split import phases
-from seqsync.torch._split.backward import gradients
+from seqsync.torch._split.backward import gradients, weight_hooks
 from seqsync.torch._split.backward.reducers import DdpReducer
 from seqsync.torch._split.calls import watched
 from seqsync.torch._split.calls.watched import WatchedModel
@@ -65,7 +66,11 @@ def _run_uncompiled(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> An
 
 def _run(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Takes the place of the `engine` function behind `backward()` and `torch.autograd.grad`."""
-    if phases.is_busy() or phases.is_in_backward() or process.loop_turn:  # it is not the script's
+    if phases.is_busy() or process.loop_turn:  # it is not the script's
+        return engine(*args, **kwargs)
+    if compat.in_backward() and any(x.is_recomputed for x in watched.models()):
+        return _run_for_script(engine, *args, **kwargs)
+    if phases.is_in_backward():
         return engine(*args, **kwargs)
     with phases.script_backward():
         result = _run_for_script(engine, *args, **kwargs)
@@ -96,6 +101,9 @@ def _run_for_script(
     nodes = gradients.nodes_of(roots)
     leaves = gradients.leaves_of(nodes)
     calls = [call for node in nodes if (call := getattr(node, "call_in_turns", None))]
+    if compat.in_backward():  # a checkpoint has repeated a model, or only one of its layers
+        called = {call.model for call in calls}
+        models = [x for x in models if x.is_recomputed and (x in called or x.is_in_graph(nodes))]
     for call in calls:  # a script may leave the backward pass to another thread
         call.state.script_thread = call.model.script_thread = threading.get_ident()
     models = [x for x in models if _is_trained_here(x, nodes, leaves)]
@@ -107,13 +115,17 @@ def _run_for_script(
         anchors = _tell_calls(calls, inputs, wish)
         if not wish.accumulates:
             return _with_found(run, inputs, anchors, wish.found, *args, **kwargs)
+        hooked = [x for x in models if _postpones_hooks(x, calls)]
         models = [x for x in models if x in due or any(x is call.model for call in calls)]
         _prepare(calls, models, due, leaves)
-        if not (calls or inputs) and (reducer := _overlapping_reducer(due, roots, leaves)):
+        if not (calls or inputs or hooked) and (
+            reducer := _overlapping_reducer(due, roots, leaves)
+        ):
             with reducer.armed(roots[0]) as root:
                 result = engine((root,), grads, retains_graph, creates_graph, (), *args, **kwargs)
         else:
-            result = run((*inputs, *anchors), *args, **kwargs)
+            with _postponing_hooks(hooked):
+                result = run((*inputs, *anchors), *args, **kwargs)
     finally:
         for call in calls:
             call.wish = None
@@ -125,7 +137,29 @@ def _concerns_turns(models: list[WatchedModel]) -> bool:
     """Returns False if no backward pass can reach a watched call now."""
     if phases.of_process(*phases.AWAITING_BACKWARD, *phases.BUSY):
         return True
-    return any(x.reducer.is_due or x.others_are_in_backward for x in models)
+    return any(x.reducer.is_due or x.others_are_in_backward or x.hooked for x in models)
+
+
+def _postpones_hooks(model: WatchedModel, calls: list[CallInTurns]) -> bool:
+    """Returns whether the hooks on the model's weights must wait for the end of this pass."""
+    own = [call for call in calls if call.model is model]
+    if own:
+        is_due = model.gathers or any(call.sums_on_owner for call in own)
+    else:  # other ranks may have had turns, and the hooks may be those that average
+        is_due = bool(model.hooked) and not (model.reducer.must_be_called or model.communicates)
+    if is_due:
+        model.find_hooks()
+    return is_due and bool(model.hooked)
+
+
+def _postponing_hooks(models: list[WatchedModel]) -> contextlib.ExitStack:
+    stack = contextlib.ExitStack()
+    for model in models:
+        postponed = weight_hooks.postponed_in_fsdp if model.gathers else weight_hooks.postponed
+        stack.enter_context(postponed(model.hooked))
+        if isinstance(model.reducer, DdpReducer):
+            model.reducer.may_overlap = False
+    return stack
 
 
 def _is_trained_here(model: WatchedModel, nodes: set[Node], leaves: dict[Node, Tensor]) -> bool:
@@ -213,7 +247,8 @@ def _finish(calls: list[CallInTurns], models: list[WatchedModel], due: list[Watc
     for model in models:
         own = [call for call in calls if call.model is model]
         if model in due:
-            model.reducer.end()
+            with weight_hooks.muted(model.hooked):  # DDP's pass gives each weight a zero
+                model.reducer.end()
         if model in due and not model.reducer.is_due:
             model.local_gradients.end()
         elif own and model not in due and not model.communicates:

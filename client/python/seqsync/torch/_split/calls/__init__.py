@@ -2,8 +2,14 @@
 
 A call passes through these files in order:
 
+    finding.py      finds a model that is in no wrapper
     watching.py     wraps a model once, so that its calls reach the next file
-    entry.py        chooses the route of each call, without communication
+    entry.py        tells an outermost call from those inside it
+    routes.py       runs it in turns, whole, or as the script's code
+    rule.py         says whether it waits for the other ranks, or is offered to them
+    offers.py       finds out whether all ranks make an offered call
+    obstacles.py    says what keeps it from taking turns
+    parts.py        lists the modules inside it that may take them instead
     beginning.py    has the ranks agree on the call, and on the order of its turns
     watched.py      keeps what lasts from one call to the next, and lets the ranks meet
 
@@ -11,5 +17,6 @@ The others adapt PyTorch to a watched model:
 
     pickling.py     leaves the wrappers out of its pickles and copies
     dropped.py      frees it once the script has dropped it
+    twins.py        frees it at once, if it is in no wrapper
     cuda_graphs.py  compiles it without CUDA graphs
 """

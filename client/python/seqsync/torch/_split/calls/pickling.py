@@ -23,6 +23,7 @@ from seqsync.torch._core.context import Context
 from seqsync.torch._models import wrap
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.turns.adapter import TurnAdapter
+from seqsync.torch._split.calls import twins
 
 _PREFIX = "_seqsync"  # of the attributes that seqsync adds
 
@@ -31,6 +32,17 @@ _PREFIX = "_seqsync"  # of the attributes that seqsync adds
 def install() -> None:
     """Patches the pickling of modules for the rest of the process."""
     _patches.module_pickling(_reduce_module, _reduce_weight)
+
+
+def strip(model: nn.Module) -> None:
+    """Takes seqsync's wrappers and marks out of `model` itself."""
+    for module in model.modules():
+        plain = _plain_attributes(module, vars(module))
+        vars(module).clear()
+        vars(module).update(plain)
+    for x in *model.parameters(), *model.buffers():
+        for name in [name for name in vars(x) if name.startswith(_PREFIX)]:
+            del vars(x)[name]
 
 
 def _reduce_module(original: Callable[..., Any], module: nn.Module, protocol: int) -> Any:
@@ -83,6 +95,10 @@ def _unwrapped(value: Any) -> Any:
     """Returns `value` without seqsync's wrappers, also those inside a partial of the script."""
     if not isinstance(value, functools.partial):
         return value
+    if value.func is twins.call_original:
+        original, twin, name = value.args
+        module = twin if original() is None else original()
+        return types.MethodType(getattr(type(twin), name), module)
     if value.func is wrap.class_forward:
         (module,) = value.args
         return types.MethodType(type(module).forward, module)
@@ -100,4 +116,5 @@ def _is_method(value: object, module: nn.Module, name: str) -> bool:
     """Returns whether `module` would have `value` as `name` without an attribute of its own."""
     if not isinstance(value, types.MethodType):
         return False
-    return value.__self__ is module and value.__func__ is getattr(type(module), name, None)
+    is_own = getattr(value.__self__, "__dict__", None) is vars(module)  # or that of its twin
+    return is_own and value.__func__ is getattr(type(module), name, None)

@@ -7,9 +7,10 @@ import functools
 import itertools
 import threading
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol, TypeVar
 
+import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -21,12 +22,16 @@ from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter import Adapter
+from seqsync.torch._models.module_tree import is_trainable
 from seqsync.torch._models.turns.adapter import TurnAdapter, adapters_for
+from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.local_gradients import LocalGradients, warn_of_mixed_reading
 from seqsync.torch._split.backward.reducers import Reducer
+from seqsync.torch._split.calls import offers
+from seqsync.torch._split.calls.obstacles import ShownObstacles
 from seqsync.torch._split.short.awaiting import AwaitingCalls
 from seqsync.torch._split.short.limits import Limits
-from seqsync.torch._split.short.planner import Planner
+from seqsync.torch._split.short.planner import Planner, TurnPlan
 from seqsync.torch._split.turns import failures, holding, threads
 from seqsync.torch._split.turns.hold_times import HoldTimes
 from seqsync.torch._split.turns.operands import Arithmetic
@@ -51,8 +56,11 @@ class VariableState(Protocol):
     def threshold(self) -> int | None:
         """Returns the most tokens that fit whole, if the user has said that."""
 
-    def built_modules(self) -> list[nn.Module]:
-        """Returns the modules with submodules that this process has built, copied or loaded."""
+    def calls(self) -> str:
+        """Returns the value of SEQSYNC_SPLIT_CALLS: "training", "all", or "" by default."""
+
+    def find_models(self) -> None:
+        """Looks at the modules that this process has built, copied or loaded lately."""
 
     def start(self) -> dict[str, Any]:
         """Compares the ranks' variables, and returns the options for memory. Collective."""
@@ -75,8 +83,6 @@ class Meeting(enum.IntEnum):
     HOLDER = 2  # until the owner of the running turn brings its gradients, or lets the others go
     BACKWARD = 3
     DERIVATIVE = 4
-    BUFFERS = 5  # before DDP broadcasts them
-    OPTIONAL_CALL = 6  # which runs whole unless all ranks make it
 
 
 def models() -> list[WatchedModel]:
@@ -102,11 +108,20 @@ class WatchedModel:
         self.adapter: TurnAdapter | None = None
         self.line = ""  # of the latest call in the script
         self.script_thread: int | None = None  # which trains it; see phases.py
+        self.is_found = False  # only a call has shown it, and no wrapper; see finding.py
+        self.is_recomputed = False  # a backward pass of the script has called it
+        self.has_trained = False  # all ranks have made a call with gradients
         self.planned_calls = 0
+        self.whole_calls = 0  # that have drawn a warning, or would have
+        self.offered: set[nn.Module] = set()  # the modules that have had an offered call
+        self.layers: set[nn.Module] = set()  # that take turns inside a call which cannot
+        self.why_no_offers: str | None = None
+        self.graph_version = 0  # it grows when the graphs of all earlier turns become useless
+        self.hooked: list[weight_hooks.HookedWeight] = []  # as of the latest call
         self.arithmetic = Arithmetic()
         self.has_repeated = False  # a forward pass
         self.has_tensor_hooks = False  # as a split call has shown
-        self.obstacles: dict[nn.Module, str] = {}  # that a call of the module has shown
+        self.obstacles = ShownObstacles()
         self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
         self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`
         self.local_gradients = LocalGradients(self.weights, run.report)
@@ -118,6 +133,7 @@ class WatchedModel:
         self._other_weights = WeakIdKeyDictionary()  # that its turns have trained
         self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients
         self._planners: dict[bool, Planner] = {}  # by `_in_step`
+        self._names: dict[nn.Module, str] = {}
         self._calls = 0
         self._has_waited = False  # the script has needed the other ranks, in this step
         self._had_waited = False  # in the previous one
@@ -168,10 +184,13 @@ class WatchedModel:
 
     def _start(self) -> None:
         """Parallelizes the model, before its first call that takes turns. Collective."""
+        offers.note_start()
         options = self.run.start()
         (adapter,) = adapters_for([self.module], self.run.size(), keeps_weights=True, **options)
         self.reducer.check_ranks(adapter.context.runtime.everyone.size)
         adapter.is_watched = True
+        if self.is_found:
+            adapter.keep_graphs_whole()
         self.adapter = adapter
         self.runtime.jobs.has_independent_groups = True
         self.holds = HoldTimes(self.runtime.device)
@@ -194,13 +213,38 @@ class WatchedModel:
         # Whatever first needs the other ranks must not interrupt a layer that gathers its weights.
         self._had_waited |= self._in_step and not was_in_step
 
-    def warn_of_whole(self, reason: str) -> None:
-        self.run.note_whole(reason)
-        warn(f"a call saves no memory: {reason}", key="whole call", scope=self)
+    def end(self) -> None:
+        """Takes this object out of `models`, once its module is no longer watched."""
+        for number in [number for number, model in _models.items() if model is self]:
+            del _models[number]
+        if self.adapter:
+            self.adapter.end()
 
-    def warn_of_first_call(self, reason: str) -> None:
-        name = type(self.module).__name__
-        self.warn_of_whole(f"{name} ran unsplit at first, since {reason}; later calls are split")
+    def count_call(self, module: nn.Module, plan: TurnPlan) -> None:
+        """Records a call for which the ranks have agreed on a `plan`."""
+        assert self.adapter
+        self.planned_calls += 1
+        self.has_trained |= torch.is_grad_enabled() and is_trainable(module)
+        self.adapter.record.add_batches(len(plan.owners), len(plan.whole))
+        self.run.note_split(type(module).__name__, self.runtime.group.size)
+
+    def warn_of_whole(self, reason: str) -> None:
+        """Warns once for each cause. Details, such as the rank that was missing, follow a colon."""
+        self.whole_calls += 1
+        self.run.note_whole(reason)
+        cause, _, _ = reason.partition(": ")
+        warn(f"a call saves no memory: {reason}", key=cause, scope=self)
+
+    def name_of(self, module: nn.Module) -> str:
+        """Returns a name for the model or one of its modules, which is equal on all ranks."""
+        if module not in self._names:
+            path = next((path for path, x in self.module.named_modules() if x is module), "")
+            self._names[module] = f"{type(module).__name__} {path}"
+        return self._names[module]
+
+    def trains_one_like(self, module: nn.Module) -> bool:
+        """Returns whether the model is or has a trainable module of the class of `module`."""
+        return any(isinstance(x, type(module)) and is_trainable(x) for x in self.module.modules())
 
     def mark_graph(self, result: object) -> None:
         """Marks the nodes of a call's `result`, whose backward pass may come on another thread."""
@@ -215,12 +259,27 @@ class WatchedModel:
 
     # Failures
 
-    def abort(self, error: BaseException) -> None:
+    def abort(self, error: BaseException, may_restart: bool = False) -> None:
         """Ends the jobs of all ranks that would otherwise wait for this one."""
         jobs = self.runtime.jobs
         jobs.abort(error)
-        if jobs.world and self._in_step:
+        if jobs.world and self._in_step and not may_restart:
             jobs.world.abort(error)
+
+    def can_restart(self) -> bool:
+        """Returns whether a call can begin again after it has stopped in the midst of a turn."""
+        return not (self.communicates if torch.is_grad_enabled() else self.gathers)
+
+    def rewinder(self) -> Callable[[], None]:
+        """Returns a collective function that replaces a failed job by one in its present state."""
+        history = self.runtime.history
+
+        def rewind() -> None:
+            self.runtime.revive()
+            self.runtime.history = history
+            self.graph_version += 1
+
+        return rewind
 
     def recover(self, error: BaseException) -> bool:
         """Opens a new job after a forward pass has run out of memory. Collective.
@@ -260,8 +319,22 @@ class WatchedModel:
         gathered = {key for entry in compat.fsdp_parameters(self.module) for key in entry.ids}
         return gathered.union(map(id, self.weights()))
 
+    def find_hooks(self) -> None:
+        """Notes the weights that have hooks of the script. ZeRO takes their gradients away."""
+        if self.reducer.communicates:
+            self.hooked = []
+        elif self.gathers:
+            shards = (entry.sharded for entry in compat.fsdp_parameters(self.module))
+            self.hooked = weight_hooks.find(shards, with_nodes=False)
+        else:
+            self.hooked = weight_hooks.find(self.weights(), not self.reducer.must_be_called)
+
     def needs_own_gradients(self) -> bool:
         """Returns whether the script may use the next call's gradients before their average."""
+        self.find_hooks()
+        if self.hooked and not self.communicates:
+            self.local_gradients.report_cost("a hook on a weight")
+            return True
         if hook := self.reducer.unknown_hook():
             self.local_gradients.report_cost(f"the communication hook {hook}")
             return True
@@ -276,6 +349,11 @@ class WatchedModel:
         if key not in self._limits:
             self._limits[key] = Limits(module)
         return self._limits[key]
+
+    def training_limits(self, without: nn.Module) -> list[Limits]:
+        """Returns the limits of the calls with gradients, for all modules other than one."""
+        found = self._limits.items()
+        return [x for (module, trains), x in found if trains and module is not without]
 
     def planner(self) -> Planner:
         """Returns the planner for the ranks that meet. It is collective the first time."""
@@ -326,6 +404,28 @@ class WatchedModel:
 
     # Meetings
 
+    def offer(
+        self, module: nn.Module, needs_turns: bool, seconds: float, line: str | None = None
+    ) -> offers.OfferResult:
+        """Offers a call of `module` to the ranks that would meet for it. See `offers.offer`."""
+        self.offered.add(module)
+        job = self.runtime.jobs.name if self.adapter else type(self.module).__name__
+        kind = f"{job} {self.name_of(module)} {module.training} {torch.is_grad_enabled()}"
+        needs_all_groups = self.adapter is None or self.communicates
+        size = torch.distributed.get_world_size() if needs_all_groups else self.run.size()
+        return offers.offer(kind, size, needs_turns, seconds, line)
+
+    def offer_backward(self, number: int, line: str) -> offers.OfferResult:
+        """Offers the backward pass of the call `number`, which the script has made at `line`."""
+        kind = f"{self.runtime.jobs.name} backward"
+        size = self.runtime.group.size
+        result = offers.offer(kind, size, False, offers.LONG_WAIT_SECONDS, line)
+        if result.why_alone:
+            return result
+        if len({row[0] for row in self.meet(Meeting.BACKWARD, 0, number)}) > 1:
+            return offers.OfferResult("they are in that of another call")
+        return result
+
     def have_all_come(self) -> bool:
         """Returns False if others have gone on to a collective or to their backward pass."""
         assert self.adapter
@@ -346,10 +446,9 @@ class WatchedModel:
 
         Another rank may make further calls first, which then run whole.
         """
-        has_met = False
-        while not has_met:  # each round has its deadline
-            if self._in_step or Intent.CALL not in self._intents_of_all(Intent.CONTINUE):
-                has_met = bool(self.meet(Meeting.BACKWARD, number))
+        while not self._in_step and Intent.CALL in self._intents_of_all(Intent.CONTINUE):
+            pass  # each round has its deadline
+        self.meet(Meeting.BACKWARD, number)
         self.others_are_in_backward = False
 
     def _intents_of_all(self, intent: Intent) -> set[Intent]:
@@ -361,13 +460,8 @@ class WatchedModel:
             raise self.explained(error) from None
 
     def meet(self, reason: Meeting, number: int, *values: int) -> list[list[int]]:
-        """Returns the `values` of the ranks that run in step with this one. Collective.
-
-        If only some of them are at an optional call, it returns none. The others meet again.
-        """
+        """Returns the `values` of the ranks that run in step with this one. Collective."""
         rows = self._exchange(reason, number, values)
-        if len({row[0] == Meeting.OPTIONAL_CALL for row in rows}) > 1:
-            return []
         if len({tuple(row[:2]) for row in rows}) > 1:
             raise self.explained(UnsupportedError("the ranks are at different lines", "INVALID"))
         self._calls = max(row[2] for row in rows)  # they may differ after an error

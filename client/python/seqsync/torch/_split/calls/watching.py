@@ -2,34 +2,25 @@
 
 from __future__ import annotations
 
-import contextlib
 import inspect
-import threading
-from collections.abc import Iterator
 from typing import Any
 
-import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from seqsync.torch._internals import compat
-from seqsync.torch._models import wrap
-from seqsync.torch._models.arguments import by_name
-from seqsync.torch._models.module_tree import has_stack, is_stack
+from seqsync.torch._models import adapter, wrap
+from seqsync.torch._models.module_tree import has_stack
 from seqsync.torch._models.turns import wrappers
-from seqsync.torch._models.turns.adapter import can_be_called, process
-from seqsync.torch._models.unsplit_call import has_long_input
-from seqsync.torch._models.wrap import Args, Kwargs
-from seqsync.torch._split import phases
+from seqsync.torch._models.turns.adapter import can_be_called
 from seqsync.torch._split.backward import reducers, script_backward
-from seqsync.torch._split.calls import cuda_graphs, dropped, entry, pickling
-from seqsync.torch._split.calls.watched import MARK, VariableState, WatchedModel
-from seqsync.torch._split.phases import Phase
+from seqsync.torch._split.calls import cuda_graphs, dropped, entry, offers, parts, pickling, twins
+from seqsync.torch._split.calls.watched import MARK, VariableState, WatchedModel, models
 from seqsync.torch._split.turns import flop_counter
 
 
 def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None:
-    """Has the training calls of a model take turns from now on. It does not communicate.
+    """Has the long calls of a model take turns from now on. It does not communicate.
 
     Args:
         wrapped: The model, in its wrappers.
@@ -39,6 +30,8 @@ def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None
     *outer, module = wrappers.layers_of(wrapped)
     if not can_be_called(module):
         return
+    forget_found(module)
+    offers.are_possible()  # another rank may offer a call before this one makes any
     known = vars(module).get(MARK)
     model: WatchedModel = known if known and known.module is module else WatchedModel(module, run)
     script_backward.install()
@@ -48,7 +41,7 @@ def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None
     flop_counter.install()
     _add_entry(module, model)
     wrap.wrap(module, entry.enter_forward)
-    for backbone in _backbones(module):
+    for backbone in parts.backbones(module):
         inner = vars(backbone).get(MARK)
         if inner is None or not inner.reducer.must_be_called:  # or it has a wrapper of its own
             _add_entry(backbone, model)
@@ -59,13 +52,41 @@ def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None
         model.reducer = reducers.ColossalReducer(optimizer)
 
 
+def watch_found(module: nn.Module, run: VariableState) -> None:
+    """Watches a model that only its call has shown. All its calls are offered."""
+    watch(twins.twin_of(module), run)
+    vars(module)[MARK].is_found = True
+    adapter.before_parallelize.add(forget_found)
+
+
+def forget_found(module: nn.Module) -> None:
+    """Undoes `watch_found` for the models that overlap `module`, which now gets a wrapper."""
+    for model in (x for x in models() if x.is_found):
+        own = {id(vars(x)) for x in model.module.modules()}  # a twin shares only its attributes
+        if any(id(vars(x)) in own for x in module.modules()):
+            pickling.strip(model.module)
+            model.end()
+
+
+def watch_replicated(module: nn.Module, run: VariableState) -> None:
+    """Watches a module that the script has passed to `replicate`.
+
+    That function runs DDP in two hooks of the module, which must run once, around all turns.
+    """
+    watch(module, run)
+    if vars(module).get(MARK):
+        compat.remove_replication_hooks(module)
+        wrap.wrap(module, entry.enter_replicated, compat.CALL_METHOD)
+
+
 def watch_if_new(module: nn.Module, run: VariableState) -> None:
-    """Watches a further model of a trainer, such as a teacher, which may have no wrapper."""
-    if _is_new(wrappers.unwrap(module)):
+    """Watches a model that a trainer has as an attribute, and whose methods it may call."""
+    forget_found(module)
+    if is_new(wrappers.unwrap(module)):
         watch(module, run)
 
 
-def _is_new(module: nn.Module) -> bool:
+def is_new(module: nn.Module) -> bool:
     """Returns whether `module` has a stack of layers, and no part that is watched already.
 
     A loss may be a module that holds the trained model, and a teacher may be a copy of that.
@@ -101,54 +122,3 @@ def _add_entry(module: nn.Module, model: WatchedModel) -> None:
     wrap.wrap(module, entry.enter_call, compat.CALL_METHOD)
     if inspect.isfunction(getattr(type(module), "generate", None)):
         wrap.wrap(module, entry.enter_generate, "generate")
-
-
-def _backbones(module: nn.Module) -> Iterator[nn.Module]:
-    """Yields the modules in `module` that have a stack of layers, other than those layers."""
-    for child in module.children():
-        if has_stack(child) and not isinstance(child, torch.jit.ScriptModule):
-            if type(child).forward is not nn.Module.forward and not compat.compiled_original(child):
-                yield child
-            if not is_stack(child):
-                yield from _backbones(child)
-
-
-@contextlib.contextmanager
-def finding_models(run: VariableState) -> Iterator[None]:
-    """Watches each further model that is called inside the block, from its next call on.
-
-    A global hook would rule out the shortcuts of a split call, so each candidate gets its own.
-    """
-    thread = threading.get_ident()
-
-    def notice(module: nn.Module, args: Args, kwargs: Kwargs) -> None:
-        if threading.get_ident() != thread or process.loop_turn:
-            return
-        if phases.of_thread(Phase.WHOLE, *phases.PASSES) or not _is_new(module):
-            return
-        watch(module, run)
-        if has_long_input(by_name(module.forward, args, kwargs)):
-            vars(module)[MARK].warn_of_first_call("it is no attribute of the trainer")
-        for each in module.modules():
-            if handle := handles.get(each):
-                handle.remove()
-
-    modules = run.built_modules()
-    known = {id(x) for module in modules if vars(module).get(MARK) for x in module.modules()}
-    handles = {
-        x: x.register_forward_pre_hook(notice, with_kwargs=True)
-        for x in modules
-        if id(x) not in known and hasattr(x, "training") and _is_unwrapped_model(x)
-    }
-    del modules
-    try:
-        yield
-    finally:
-        for handle in handles.values():
-            handle.remove()
-
-
-def _is_unwrapped_model(module: nn.Module) -> bool:
-    if isinstance(module, torch.jit.ScriptModule) or wrappers.unwrap(module) is not module:
-        return False
-    return type(module).forward is not nn.Module.forward and _is_new(module)

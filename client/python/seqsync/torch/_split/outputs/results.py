@@ -8,9 +8,8 @@ their owner gets the operands of the head, and computes what it reads (`logits/`
 from __future__ import annotations
 
 import itertools
-import sys
-from collections.abc import Sequence
-from typing import Any, NoReturn, TypeGuard
+from collections.abc import Callable, Sequence
+from typing import Any, TypeGuard
 
 from torch import Tensor
 
@@ -23,34 +22,12 @@ from seqsync.torch._sharded.call import agreed, source_line
 from seqsync.torch._sharded.logits.head_chunks import Transform
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split, whole_on_rank
 from seqsync.torch._split.outputs import logits
+from seqsync.torch._split.outputs.caches import is_cache
 from seqsync.torch._split.outputs.inner_outputs import GradientTap, InnerOutputs, find_inner, tap_of
 from seqsync.torch._split.outputs.logits.tensor import LARGE_BYTES
 from seqsync.torch._transport.group import Group
 
 _VOCABULARY = 1 << 13  # the fewest classes that are taken for one; features are narrower
-
-
-class _NoCacheError(UnsupportedError, AttributeError):
-    """Refuses a read of a dropped KV cache. As an `AttributeError`, it lets `hasattr` work."""
-
-
-class _UnaskedCache:
-    """Takes the place of a KV cache that the script has not asked for.
-
-    transformers returns the K/V of all layers by default, which a training step never reads.
-    """
-
-    def _refuse(self, *_: object) -> NoReturn:
-        raise _NoCacheError(
-            "a split training call keeps its past_key_values only if it gets use_cache=True"
-        )
-
-    __getattr__ = __getitem__ = __iter__ = _refuse
-
-
-def _is_cache(value: object) -> bool:
-    cache = getattr(sys.modules.get("transformers.cache_utils"), "Cache", None)
-    return cache is not None and isinstance(value, cache)
 
 
 class Results:
@@ -63,7 +40,7 @@ class Results:
         value: What the model has returned.
         edits: What it has changed in containers.
         written: The tensors among its arguments that it has changed in place, by position.
-        drops_cache: Whether the script has not asked for a KV cache.
+        replace_cache: Gives the stand-in for each KV cache, if the script has asked for none.
         owner: The only rank that needs them. With None, all do.
     """
 
@@ -73,7 +50,7 @@ class Results:
         value: object,
         edits: Edits,
         written: dict[int, Tensor],
-        drops_cache: bool = False,
+        replace_cache: Callable[[int, object], object] | None = None,
         owner: int | None = None,
     ) -> None:
         common = _common_paths(group, edits)
@@ -81,9 +58,13 @@ class Results:
         packed = pack(
             (value, {path: edits[path] for path in common}, written),
             "an output of the model",
-            keeps=lambda x: callable(x) or (drops_cache and _is_cache(x)),
+            keeps=lambda x: callable(x) or (replace_cache is not None and is_cache(x)),
         )
-        references = [_UnaskedCache() if _is_cache(x) else x for x in packed.references]
+        numbers = itertools.count()
+        references = [
+            replace_cache(next(numbers), x) if replace_cache and is_cache(x) else x
+            for x in packed.references
+        ]
         self._packed = packed._replace(tensors=[], references=references)
         # For each tensor, the steps and the number of operands of its head, if it has one.
         self._heads: list[tuple[Sequence[Transform], int] | None] = []

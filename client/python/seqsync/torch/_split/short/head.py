@@ -12,8 +12,14 @@ from torch import Tensor, nn
 
 from seqsync._patches import patched
 from seqsync.torch._internals import compat
+from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._sharded.logits.head import dtype_of_linear
 from seqsync.torch._split.outputs import logits
+from seqsync.torch._split.short import tokens
+
+_VOCABULARY = 1 << 13  # the fewest classes that are taken for one
+_WIDENING = 10  # of a head; the layers of an MLP widen less
+_LARGE_LOGITS = 1 << 26  # elements, which take 256 MiB in float32
 
 
 def layers_like(module: nn.Module, shape: tuple[int, int]) -> tuple[nn.Linear, ...]:
@@ -26,19 +32,33 @@ def _is_ordinary(layer: nn.Linear) -> bool:
     return type(layer).forward is nn.Linear.forward and "forward" not in vars(layer)
 
 
+def deferring_if_large(
+    module: nn.Module, inputs: Inputs
+) -> contextlib.AbstractContextManager[None]:
+    """Returns a block for a whole call without gradients, in which large logits are deferred."""
+    if not tokens.are_many(inputs) or compat.uses_compile():  # whose graphs would break
+        return contextlib.nullcontext()
+    layers = (x for x in module.modules() if isinstance(x, nn.Linear) and _is_ordinary(x))
+    heads = [x for x in layers if x.out_features >= max(_VOCABULARY, _WIDENING * x.in_features)]
+    return deferring(heads, only_large=True)
+
+
 @contextlib.contextmanager
-def deferring(heads: Sequence[nn.Linear]) -> Iterator[None]:
+def deferring(heads: Sequence[nn.Linear], only_large: bool = False) -> Iterator[None]:
     """Has these layers return deferred logits to this thread, for the duration of the block."""
     with contextlib.ExitStack() as stack:
         for head in heads:
-            forward = functools.partial(_forward, head, threading.get_ident())
+            # With fewer rows than features, the logits are smaller than a copy of the weight.
+            rows = max(head.in_features, _LARGE_LOGITS // head.out_features) if only_large else 0
+            forward = functools.partial(_forward, head, threading.get_ident(), rows)
             stack.enter_context(patched(head, "forward", forward))
         yield
 
 
 @compat.uncompiled
-def _forward(head: nn.Linear, thread: int, input: Tensor) -> Tensor:
-    if threading.get_ident() != thread:
+def _forward(head: nn.Linear, thread: int, least_rows: int, input: Tensor) -> Tensor:
+    is_plain = type(head.weight) in (Tensor, nn.Parameter)
+    if threading.get_ident() != thread or not is_plain or input.shape[:-1].numel() < least_rows:
         return nn.Linear.forward(head, input)
     weights = [head.weight] if head.bias is None else [head.weight, head.bias]
     dtype = dtype_of_linear(input, weights)

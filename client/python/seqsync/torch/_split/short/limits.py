@@ -61,6 +61,19 @@ class Limits:
         self._pair_cost = max(self._pair_cost, _pair_cost(call))
         self._is_compiled |= bool(call.graphs)
 
+    @property
+    def has_turns(self) -> bool:
+        return any(self._shares)
+
+    def activations(self, tokens: float) -> float:
+        """Returns a number that is roughly proportional to the memory of so many tokens."""
+        parameters, width = self.transformer
+        return tokens * parameters / width
+
+    def largest_activations(self) -> float:
+        """Returns `activations` for this rank's share of the largest turn."""
+        return self.activations(max(self._shares))
+
     def predict(self, sizes: Sizes) -> float:
         """Returns the most tokens that a call with inputs of these `sizes` may have."""
         return self._counts.predict(sizes)

@@ -19,6 +19,7 @@ from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._sharded.call import MIN_TOKENS
 
+PROMPT_TOKENS = 1024  # of a sample; the text encoder of a diffusion model gets no more
 _PROPORTIONAL = 1.1  # the most that tokens per element may vary, as strides and padding round
 _LARGE_PICKLE = 1 << 16  # bytes, which may then be the frames of a clip
 _PICKLE = "(all that is no tensor)"
@@ -42,6 +43,23 @@ def sizes_of(inputs: Inputs, pickled_bytes: int) -> Sizes:
     if pickled_bytes > _LARGE_PICKLE or not has_long_input(inputs):
         sizes[_PICKLE] = InputSize(max(pickled_bytes, 1), 0, math.inf)
     return sizes
+
+
+def samples_in(inputs: Inputs) -> int:
+    """Returns the fewest samples that the shapes allow, with which attention has the most work."""
+    return min((len(x) for x in tensors_of(inputs).values() if x.ndim > 1), default=1) or 1
+
+
+def is_longer_than_prompt(inputs: Inputs) -> bool:
+    """Returns whether a sample among `inputs` may have more tokens than a prompt."""
+    tensors = (x for x in tensors_of(inputs).values() if x.ndim > 1 and x.numel())
+    return any(_size_of(x).most_tokens > PROMPT_TOKENS * len(x) for x in tensors)
+
+
+def are_many(inputs: Inputs) -> bool:
+    """Returns whether all samples together may have more tokens than one prompt."""
+    tensors = (x for x in tensors_of(inputs).values() if x.numel())
+    return any(_size_of(x).most_tokens > PROMPT_TOKENS for x in tensors)
 
 
 def _size_of(x: Tensor) -> InputSize:

@@ -8,7 +8,7 @@ in their place. So the memory of its GPU does not grow.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -16,6 +16,24 @@ from torch import Tensor, nn
 from seqsync.torch._core.consistency import differences, weights
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._transport.parts import parts_of
+
+
+def differ(runtime: Runtime, tensors: Sequence[Tensor], exactly: bool) -> bool:
+    """Returns whether the ranks have different values in these weights. Collective.
+
+    Without `exactly`, they compare a sample first, and bear differences of rounding.
+    """
+    named = {str(i): x for i, x in enumerate(tensors) if type(x) is nn.Parameter}
+    if not runtime.group.compare(trained=_digests(named, runtime.device, exactly)):
+        return False
+    return exactly or bool(differences.differences(runtime.group, named))
+
+
+def _digests(named: Mapping[str, Tensor], device: torch.device, in_full: bool) -> dict[str, int]:
+    full = {
+        name for name, x in named.items() if in_full and not differences.is_offloaded(x, device)
+    }
+    return differences.digests(differences.parts_by_name(named), full)
 
 
 class FrozenWeights:
@@ -27,6 +45,7 @@ class FrozenWeights:
         runtime: The runtime of the model.
         unused: The ids of the weights that the call cannot reach.
         lends_all: Whether the trainable weights may differ too.
+        reads_all: Whether to compare every element, and not only a sample.
         wait_for_threads: Lets a block swapper finish, whose memory holds another block until then.
     """
 
@@ -35,6 +54,7 @@ class FrozenWeights:
         runtime: Runtime,
         unused: set[int],
         lends_all: bool,
+        reads_all: bool,
         wait_for_threads: Callable[[], None],
     ) -> None:
         self._group = runtime.group
@@ -51,7 +71,7 @@ class FrozenWeights:
             for k, x in used.items()
             if isinstance(x, nn.Parameter) and (lends_all or not x.requires_grad)
         }
-        if self._group.compare(frozen=differences.digests(differences.parts_by_name(frozen), ())):
+        if self._group.compare(frozen=_digests(frozen, self._device, reads_all)):
             self._find_differing(frozen)
 
     def _find_differing(self, frozen: dict[str, nn.Parameter]) -> None:

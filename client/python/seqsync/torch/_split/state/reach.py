@@ -78,10 +78,12 @@ class Reach:
         self.scalars: dict[str, dict[Any, Any]] = {}  # by the path of their table, and their key
         self.data: dict[tuple[str, Any], Any] = {}  # the other values that can be sent, likewise
         self.with_objects: dict[tuple[str, Any], Any] = {}  # containers that are no data, likewise
+        self.unsent: dict[str, Tensor] = {}  # the tensors that are too large to send, by path
         self.modules: list[nn.Module] = []
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
         self._machines: list[object] = []  # objects that move weights in the background
         self._seen: set[int] = set()
+        self._seen_modules: set[int] = set()  # the ids of their attributes
         self._packages: set[str] = set()  # that define its modules
         self._tables: dict[int, tuple[str, Names, set[str]]] = {}  # by the id of their owner
         self._names: set[str] = set()  # that the code found so far reads as attributes
@@ -181,9 +183,10 @@ class Reach:
                 self.weights[f"{prefix}.{name}".lstrip(".")] = p
 
     def _add_modules(self, prefix: str, root: nn.Module) -> None:
-        found = [
-            each for each in root.named_modules(prefix=prefix) if id(each[1]) not in self._seen
-        ]
+        # A module and its twin are one (calls/twins.py).
+        named = root.named_modules(prefix=prefix)
+        found = [each for each in named if id(vars(each[1])) not in self._seen_modules]
+        self._seen_modules.update(id(vars(module)) for _, module in found)
         self._seen.update(id(module) for _, module in found)
         for path, module in found:
             self.modules.append(module)
@@ -218,6 +221,8 @@ class Reach:
                 self.places[f"{path}.{key}"] = path, key
             elif _can_be_sent(x):
                 self._add_data(path, key, x)
+            elif type(x) is Tensor and is_data(x):
+                self.unsent[f"{path}.{key}"] = x
             else:
                 if issubclass(type(x), CONTAINERS) and sizes.is_large(x, at_any_size=True):
                     self.with_objects[path, key] = x

@@ -35,10 +35,12 @@ from seqsync.torch._sharded.call import running
 from seqsync.torch._split.state import other_threads, weight_access
 from seqsync.torch._split.state.large.lending import LENT, Catalog, LargeState
 from seqsync.torch._split.state.reach import Reach, mutables_in
+from seqsync.torch._split.turns.failures import CannotUndoError
 from seqsync.torch._transport.group import Group
 
 _COPIED_ELEMENTS = 1 << 16  # larger tensors are constants, unless the first call changes them
 _COPIED_WEIGHT_BYTES = 1 << 31  # the first call may change the weights of a model up to this size
+_COPIED_CONSTANT_BYTES = 1 << 30  # with more, a call that may fill a KV cache runs whole
 
 # These attributes stay with the hooks that they stand for. transformers would add its own again.
 _LASTING = "_seqsync", "_output_capturing_hooks_installed"
@@ -62,10 +64,12 @@ class SavedState:
     Args:
         reach: Where the state is.
         changing: What the method of that name has returned last. None at a model's first call.
+        may_decode: Whether the call may fill a KV cache in the model, unlike earlier calls.
     """
 
-    def __init__(self, reach: Reach, changing: set[str] | None) -> None:
+    def __init__(self, reach: Reach, changing: set[str] | None, may_decode: bool = False) -> None:
         self._reach = reach
+        self._may_decode = may_decode
         self.objects: dict[str, Any] = {}  # that are saved at the call, by path
         self._constants: dict[str, Tensor] = {}
         weights = _addresses_of_weights(reach)
@@ -75,18 +79,37 @@ class SavedState:
                 self.objects[path] = x
             elif isinstance(x, Tensor) and _is_copied(x, weights, True):
                 self._constants[path] = x
+        if may_decode:
+            self._constants |= {
+                k: x for k, x in reach.unsent.items() if _is_copied(x, weights, True)
+            }
         reach.objects = {}  # some have a graph
+        reach.unsent = {}
         self._add_weights(changing or set())
         self._snapshot = StateSnapshot(self.objects)
         self._paths = {id(x): path for path, x in self._snapshot.containers.items()}
         save = functools.partial(_save_entry, self._snapshot, self.objects, weights, set())
         self.large = LargeState(reach, changing or set(), save)
-        self._on_host = None  # copies of the constants, until a pass has shown that they are
-        if changing is None:
-            floats = {path: x for path, x in self._constants.items() if _may_be_statistic(x)}
-            if sum(x.nbytes for x in self._weights.values()) <= _COPIED_WEIGHT_BYTES:
-                floats |= self._weights
-            self._on_host = {path: x.detach().to("cpu", copy=True) for path, x in floats.items()}
+        self._on_host = self._host_copies(is_first_call=changing is None)
+
+    def _host_copies(self, is_first_call: bool) -> dict[str, Tensor]:
+        """Copies the tensors that seem to be constant, in case a pass changes one of them."""
+        if not (is_first_call or self._may_decode):
+            return {}
+        floats = {path: x for path, x in self._constants.items() if _may_be_statistic(x)}
+        size = sum(x.nbytes for x in floats.values())
+        if self._may_decode and size > _COPIED_CONSTANT_BYTES:
+            raise UnsupportedError(
+                f"the model keeps {size / 2**30:.1f} GiB of tensors beside its weights, which may "
+                "be a KV cache, and a turn would have to copy them"
+            )
+        if is_first_call and sum(x.nbytes for x in self._weights.values()) <= _COPIED_WEIGHT_BYTES:
+            floats |= self._weights
+        return {path: x.detach().to("cpu", copy=True) for path, x in floats.items()}
+
+    def restore(self) -> None:
+        """Undoes what a failed call outside a turn has done to the saved objects."""
+        self._snapshot.load({}, changed=self._snapshot.changes())
 
     def _add_weights(self, changing: set[str]) -> None:
         """Saves the weights that calls are known to change, and watches the others.
@@ -139,7 +162,7 @@ class SavedState:
         A large constant, such as a table of positions, is read again only after a write that
         PyTorch has counted. For other writes, see Note [Missed state] in reach.py.
         """
-        constants = {id(x) for x in self._constants.values()}
+        constants = {id(x) for x in self._constants.values() if not x.is_inference()}
         found = {}
         for place, x in data.items():
             stamp, text = _described.get(x, (None, "")) if id(x) in constants else (None, "")
@@ -228,7 +251,11 @@ class SavedState:
         installed = self._snapshot.installed(view, with_opaque, before_undo=collect_edits)
         with other_threads.held_back(), installed as swap, other_threads.noting(assignments):
             with self.large.lent(), weight_access.following(self._weights.values()) as data_writes:
-                yield swap.end, edits
+                try:
+                    yield swap.end, edits
+                except Exception:  # after which the call may begin again
+                    self._check_constants(writes, data_writes, swap.own)
+                    raise
             self._check_constants(writes, data_writes, swap.own)
 
     def _keep_assignments(
@@ -249,6 +276,7 @@ class SavedState:
     def keep(self, end: View) -> None:
         """Gives the script's tensors and generators their values at the `end` of its own pass."""
         self._snapshot.load({path: end[path] for path in self._snapshot.opaque if path in end})
+        self._on_host = {}
         self.weights.begin(excluded=self._snapshot.opaque)
 
     def _without_own_work(self, path: str, start: Any, edit: Edit, swap: Swap) -> Edit | None:
@@ -301,7 +329,9 @@ class SavedState:
         They were assumed to be constant. Only the first pass has their earlier values, so a change
         that begins in a later pass raises.
         """
-        on_host, self._on_host = self._on_host or {}, None
+        on_host = self._on_host
+        if not self._may_decode:
+            self._on_host = {}
         for tensors in (self._constants, self._weights):
             for path, x in list(tensors.items()):
                 is_written = compat.write_count(x) != writes[path] or data_writes.has_written(x)
@@ -335,12 +365,12 @@ def _save_entry(
 def _cannot_undo(path: str, is_weight: bool) -> UnsupportedError:
     if is_weight:
         assert running.turn
-        return UnsupportedError(
+        return CannotUndoError(
             f"a pass of the call at {running.turn.line} has changed the weight {_shown(path)}, and "
             "would do so once for each batch of the group; change it before the call or after "
             "backward()"
         )
-    return UnsupportedError(
+    return CannotUndoError(
         f"the model has changed {_shown(path)} in place, which has over {_COPIED_ELEMENTS} "
         "elements and was constant so far, so that change cannot be undone on the ranks that have "
         "another batch; assign a new tensor instead"
@@ -386,7 +416,9 @@ def _is_copied(x: Any, weights: set[int], at_any_size: bool) -> bool:
         return x.flags.writeable and x.size <= _COPIED_ELEMENTS
     if not isinstance(x, Tensor):
         return True
-    if x.requires_grad or x.is_inference() or 0 in x.stride() or x.data_ptr() in weights:
+    if x.is_inference() and not torch.is_inference_mode_enabled():  # so it cannot be written
+        return False
+    if x.requires_grad or 0 in x.stride() or x.data_ptr() in weights:
         return False
     is_pinned = torch.cuda.is_initialized() and x.is_pinned()
     return not is_pinned and (at_any_size or x.numel() <= _COPIED_ELEMENTS)

@@ -1,4 +1,7 @@
-"""Decides which ranks raise if a turn runs out of memory.
+"""Decides what follows an error in a turn: which ranks raise, or whether the call begins again.
+
+An offered call begins again after any error, and runs whole. A training call does so only at an
+obstacle. If it runs out of memory, the script may have a handler:
 
     try:
         loss = model(batch)
@@ -20,9 +23,50 @@ from __future__ import annotations
 
 import traceback
 
-from seqsync.errors import UnsupportedError
+from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._internals import compat
+from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
+from seqsync.torch._split.phases import CallState
 from seqsync.torch._split.short.planner import TurnPlan
+
+_LOST = "WORKER_LOST", "PEER_LOST", "TIMEOUT"
+
+
+class StoppedTurn(Exception):  # noqa: N818
+    """Stops a turn at an obstacle. The other ranks recognize it by its name."""
+
+
+class CannotUndoError(UnsupportedError):
+    """Says that a pass has changed something for good, so its call cannot begin again."""
+
+
+def restart(state: CallState, error: Exception) -> ObstacleError:
+    """Readies the group to make a failed call without turns, and returns why it must. Collective.
+
+    It raises `error` if the call cannot begin again.
+    """
+    rewind, state.rewind = state.rewind, None
+    if rewind is None:
+        raise error
+    runtime = state.model.runtime
+    remote_cause = runtime.jobs.current.session.remote_cause
+    is_stopped = state.obstacle is not None or f": {StoppedTurn.__name__}: " in remote_cause
+    has_lost_rank = isinstance(error, Error) and error.code in _LOST and not remote_cause
+    if has_lost_rank or not (state.offer or is_stopped):
+        raise error
+
+    state.model.abort(error, may_restart=True)
+    free_activations(error)
+    rewind()
+    cause = None if remote_cause else f"{type(error).__name__}: {error}"
+    own = state.obstacle, cause, isinstance(error, CannotUndoError)
+    found, causes, are_final = zip(*runtime.group.objects(own), strict=True)
+    if any(are_final):
+        raise error
+    if obstacle := next(filter(None, found), None):
+        return ObstacleError(obstacle)
+    cause = next(filter(None, causes), remote_cause)
+    return ObstacleError(f"its turn has failed: {cause}", Inside.NOTHING)
 
 
 class OtherBatchFailed(Exception):  # noqa: N818

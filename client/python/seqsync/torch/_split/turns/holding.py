@@ -23,6 +23,7 @@ from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
 from seqsync.torch._split import phases
 from seqsync.torch._split.phases import CallState, Phase
+from seqsync.torch._split.turns.failures import StoppedTurn
 
 
 @functools.cache
@@ -77,6 +78,8 @@ def _before_collective(arguments: tuple[object, ...]) -> None:
     _note_thread_of(arguments)
     call = phases.of_thread(Phase.FORWARD)
     if call is None:
+        for outer in phases.all_of_thread(Phase.AS_SCRIPT):  # whose obstacle is still there
+            outer.obstacle = outer.obstacle or collectives.line_of_script()
         release("a collective", CallState.is_on_script_thread)
         return
     is_in_model = operand_log.active.log is not None or running.turn is None  # or in its helper
@@ -99,6 +102,7 @@ def rules_out_turns(name: str, need: str) -> bool:
         raise UnsupportedError(
             f"{text}, but is in the backward pass of a turn; move it behind that"
         )
+    call.is_obstacle_lasting = True
     _note_obstacle(call, text)
     return True
 
@@ -112,6 +116,8 @@ def too_late(obstacle: str) -> UnsupportedError:
 
 
 def _note_obstacle(call: CallState, text: str) -> None:
+    call.obstacle = call.obstacle or text
+    if running.turn and call.rewind and not call.runs_collectives:
+        raise StoppedTurn(text)
     if running.turn and not running.turn.is_split:  # the idle ranks would not come
         raise too_late(text)
-    call.obstacle = call.obstacle or text

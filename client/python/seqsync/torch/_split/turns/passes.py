@@ -31,9 +31,10 @@ from seqsync.torch._models.turns.adapter import naming_owner
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import RunningTurn
 from seqsync.torch._sharded.operand_log import OperandLog
-from seqsync.torch._split.backward import gradients, local_gradients
+from seqsync.torch._split.backward import gradients, local_gradients, weight_hooks
 from seqsync.torch._split.backward.gradients import Grads, Outputs
 from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.outputs.caches import UnaskedCache
 from seqsync.torch._split.outputs.inner_outputs import GradientTap
 from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.phases import CallState, Phase
@@ -68,6 +69,7 @@ class Passes:
     """Runs the turn of the rank `owner`. All methods are collective."""
 
     is_split = True
+    _all_take_part = True
 
     def __init__(
         self,
@@ -85,7 +87,11 @@ class Passes:
         self._group = request.runtime.group
         self.owner = owner
         self.is_own = owner == self._group.rank
+        self.mutes_hooks = sums_on_owner or model.gathers  # see weight_hooks.py
+        # It gets the number of a KV cache among the outputs and that cache, and gives a stand-in.
+        self.replace_cache: Callable[[int, object], object] = lambda *_: UnaskedCache(None)
         self._graph: Graph | None = None
+        self._graph_version = model.graph_version
         self._history: History | None = None  # before the first forward pass
         self._kernels: Choices = {}  # for attention, which that pass has made
         self._first: Operands | None = None  # of that pass
@@ -96,11 +102,13 @@ class Passes:
         """Surrounds either pass, with the weights as the owner had them at its call."""
         request = self._request
         self._put_weights_in_place()
-        group = self._runtime.group if self.is_split or self._model.communicates else None
+        group = self._runtime.group if self._all_take_part else None
         timeout = self._runtime.jobs.current.session.step_timeout
         request.state.large.lender = Lender(self.owner, group, timeout)
-        turn = RunningTurn(request.module, self._model.line, self.is_split, request.needs_padding)
+        options = self.is_split, request.needs_padding, request.is_unknown
+        turn = RunningTurn(request.module, self._model.line, *options)
         with (
+            weight_hooks.muted(self._model.hooked if self.mutes_hooks else ()),
             self._state.running_pass(phase, turn),
             request.trainable_as_at_call(),
             compat.outside_ddp(),
@@ -125,6 +133,7 @@ class Passes:
         run = surroundings or self._request.surroundings.run
         with weights, self._as_at_first(), self._running(Phase.FORWARD):
             outcome: ForwardResult = run(self._forward)
+        self._graph_version = self._model.graph_version
         return outcome
 
     def _as_at_first(self) -> contextlib.AbstractContextManager[object]:
@@ -168,7 +177,8 @@ class Passes:
         """Calls the model with the owner's arguments and state, and keeps the graph."""
         request = self._request
         device = request.stream_device
-        parts = self._receive()
+        with _counting_writes():
+            parts = self._receive()
         leaves = [x for part in parts for x in part.tensors if x.requires_grad]
         # A split call marks the autograd node of each input, and a model may write to an input.
         arguments, state, *derivatives = map(_with_own_nodes, parts)
@@ -185,7 +195,8 @@ class Passes:
         drops_cache = hasattr(request.module, "config") and not _asks_for_cache(inputs)
         edits |= watch.edits()
         owner = None if derivatives else self.owner
-        results = Results(self._group, value, edits, watch.written(), drops_cache, owner)
+        replace_cache = self.replace_cache if drops_cache else None
+        results = Results(self._group, value, edits, watch.written(), replace_cache, owner)
         del value
         for derivative in derivatives:
             with request.state.installed(end):
@@ -255,7 +266,7 @@ class Passes:
             if id(leaves[i]) not in used:
                 request.differentiable[i] = None
 
-    def _check(self) -> None:
+    def check(self) -> None:
         """Compares the operands of the latest forward pass between the ranks.
 
         It follows the launches of the backward pass, so that no GPU runs out of work.
@@ -268,7 +279,7 @@ class Passes:
     def drop_graph(self, runs_backward: bool = False, is_checked: bool = True) -> None:
         """Frees the activations. A model that swaps its blocks needs a backward pass for that."""
         graph, self._graph = self._graph, None
-        if graph is None:
+        if graph is None or self._graph_version != self._model.graph_version:
             return
         has_hooks = any(map(_has_backward_hooks, self._request.modules))
         has_hooks |= self._model.has_tensor_hooks
@@ -283,7 +294,7 @@ class Passes:
             ):
                 graph.outputs.loss(graph.outputs.zeros()).backward()
         if is_checked:
-            self._check()
+            self.check()
 
     # The backward pass
 
@@ -307,6 +318,9 @@ class Passes:
         The owner's arguments count, except for `is_last`. `only` has the positions of the weights
         that get a gradient, if the script has named them.
         """
+        if self._graph_version != self._model.graph_version:
+            self._graph = None
+            self.check()
         if self._graph is None:
             self.forward(self._request.surroundings.for_repeat().run)
         graph, self._graph = self._graph, None
@@ -330,7 +344,7 @@ class Passes:
             results = Results(self._group, None, edits, {})
         if self.is_own:
             self.apply(results.unpack(results.tensors)[1])
-        self._check()
+        self.check()
         return self._sum_of_gradients(graph.leaves), random_states
 
     def _retain(self, position: int, grad: Tensor) -> None:
@@ -355,7 +369,14 @@ class Passes:
     def _keeping_gradients(self) -> contextlib.AbstractContextManager[None]:
         if not self._sums_on_owner:
             return contextlib.nullcontext()
-        return local_gradients.summed_on_owner(self._group, self.is_own, self._model.weights)
+        return local_gradients.summed_on_owner(self._group, self.is_own, self.reached_weights)
+
+    def reached_weights(self) -> list[Tensor]:
+        """Returns the model's weights, without those that the called module cannot reach."""
+        weights = self._model.weights()
+        if self._request.module not in self._model.layers:
+            return weights
+        return [p for p in weights if not (p.requires_grad and id(p) in self._request.unused)]
 
     def _scaled(self, grads: Grads, graph: Graph) -> Grads:
         """Divides the gradients of the outputs in advance, if the model computes in float16.
@@ -440,6 +461,12 @@ class _Copies:
     def written(self) -> dict[int, Tensor]:
         tensors = enumerate(self._tensors)
         return {i: x for i, x in tensors if compat.write_count(x) != self._writes[i]}
+
+
+def _counting_writes() -> contextlib.AbstractContextManager[object]:
+    """Returns a block whose new tensors count their writes, also later in inference mode."""
+    is_inference = torch.is_inference_mode_enabled()
+    return torch.inference_mode(False) if is_inference else contextlib.nullcontext()
 
 
 def _with_own_nodes(part: Packed) -> Packed:

@@ -30,6 +30,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Between, EarlyGradients, Grads
+from seqsync.torch._split.backward.local_gradients import ParkedGradients
 from seqsync.torch._split.calls.watched import Meeting, WatchedModel
 from seqsync.torch._split.outputs import logits
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
@@ -38,7 +39,7 @@ from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.turns import failures, heap, holding, other_draws, threads
 from seqsync.torch._split.turns.passes import ForwardResult, Passes
 from seqsync.torch._split.turns.request import Derivative, Request
-from seqsync.torch._split.turns.whole_passes import WholePasses
+from seqsync.torch._split.turns.whole_passes import WholePasses, late_cache, plan_for_one_rank
 
 
 class NeedsAllBatches(Exception):  # noqa: N818
@@ -89,18 +90,29 @@ class CallInTurns:
         self._request = request
         self._number = number
         self._lock = threading.RLock()  # another thread may release it; its waits have deadlines
-        self.plan = plan
-        self._turns = [Passes(state, model, request, owner, sums_on_owner) for owner in plan.owners]
-        if plan.whole:
-            self._turns.append(WholePasses(state, model, request, plan))
+        self._line = model.line
+        self._is_alone = not plan.sizes  # its further passes need no other rank
+        self._is_optional = state.offer is not None and not model.communicates  # for those ranks
+        self._follow(plan)
         self._unstarted = self._turns.copy()
         self._due: list[Passes] = []  # for a backward pass, the next one last
-        self._latest = self._turns[0]  # that has begun a pass
         self._outcome: ForwardResult | None = None
         self._early = EarlyGradients(model.weights)
         self._between = Between.NOTHING
         self._own_streams: list[Any] = []  # the script's, while turns run
         self._input_grads: Grads = []
+
+    def _follow(self, plan: TurnPlan) -> None:
+        """Creates the turns of `plan`."""
+        common = self.state, self.model, self._request
+        self.plan = plan
+        self._turns = [Passes(*common, owner, self.sums_on_owner) for owner in plan.owners]
+        if plan.whole:
+            self._turns.append(WholePasses(*common, plan))
+            self._turns[-1].mutes_hooks |= self.sums_on_owner
+        self._latest = self._turns[0]  # that has begun a pass
+        if self._request.is_unknown and not self.model.gathers:
+            self._own_turn.replace_cache = functools.partial(late_cache, self.model, self._request)
 
     @property
     def inner_outputs(self) -> InnerOutputs:
@@ -121,10 +133,13 @@ class CallInTurns:
             self.state.move_to(Phase.NEW)
             raise
         except BaseException as error:
-            self.model.abort(error)
-            if isinstance(error, OutOfMemoryError):
+            may_restart = self.state.rewind is not None
+            if not self._is_alone:
+                self.model.abort(error, may_restart)
+            if isinstance(error, OutOfMemoryError) and not (may_restart and self.state.offer):
                 self._note_lost_batch()
-            self.state.move_to(Phase.ENDED)
+            is_between_passes = self.state.phase in (Phase.RELAY, Phase.REPLAY)
+            self.state.move_to(Phase.NEW if may_restart and is_between_passes else Phase.ENDED)
             raise
         finally:
             request.frozen.give_back()
@@ -160,6 +175,9 @@ class CallInTurns:
             value, is_differentiable = self._run()
         if not self._request.has_gradients:
             return value
+        if self._is_optional:
+            self.state.move_to(Phase.RELEASED)
+            return value
         self._early.before_return()
         self.model.reducer.before_return()
         self.model.holds.begin()
@@ -169,8 +187,17 @@ class CallInTurns:
         return value
 
     def _run(self) -> tuple[Any, bool]:
+        if self.state.offer and self.state.rewind:
+            with self._computing():
+                if self.state.offer.is_checkpointed:  # whose function a turn must not be inside
+                    self._on_worker(self._run_offered)
+                else:
+                    self._run_offered()
+            self.state.rewind = None
+            return self._give_to_script()
         with self._computing():
             errors = self._start()
+        self.state.rewind = None
         if errors:
             self._raise_on_owners(errors)
         with self._computing():
@@ -181,6 +208,24 @@ class CallInTurns:
                 self._due.pop().drop_graph()
         return self._give_to_script()
 
+    def _run_offered(self) -> None:
+        """Runs and checks all forward passes. If one fails, the call can still run whole."""
+        runtime = self._request.runtime
+        with torch.set_grad_enabled(self._request.has_gradients):
+            self._finish_forward_passes()
+        if self._request.has_gradients:
+            self._due[-1].check()
+        else:
+            self._due.pop().drop_graph()
+        assert self.state.offer
+        if self.state.offer.is_checkpointed and runtime.dropout.has_other_masks:
+            raise UnsupportedError(
+                "the checkpoint around it would repeat its dropout with other masks; checkpoint "
+                "its layers"
+            )
+        runtime.jobs.commit()  # the step of a call without a backward pass would time out
+        runtime.group.numbers(0)  # no rank goes on while another may still fail
+
     def _advance(self) -> None:
         """Runs the next forward pass. A replay takes them backwards, to keep the first graph."""
         if self._due:
@@ -190,7 +235,11 @@ class CallInTurns:
         turn = self._latest = self._unstarted.pop(0 if self._is_relayed else -1)
         self._due.append(turn)
         self.state.obstacle = None
-        is_timed = turn.is_own and turn.is_split
+        # Stopping a pass ends the job. Its collectives can instead run, if all ranks are in it.
+        self.state.runs_collectives = (
+            is_first and turn.is_split and not self.model.has_several_groups
+        )
+        is_timed = turn.is_own and turn.is_split and not self.state.offer
         with self.model.holds.timing_forward() if is_timed else contextlib.nullcontext():
             outcome = turn.forward()
         if obstacle := self.state.obstacle:
@@ -334,7 +383,10 @@ class CallInTurns:
         grads = [None if grad is None else logits.computed(grad) for grad in grads]
         if not wish.accumulates:
             return self._differentiate(grads, wish)
-        self.model.holds.end()
+        if self.state.offer is None:
+            self.model.holds.end()
+        elif self.state.offer.kind:
+            self.model.trained_anyway.add(self.state.offer.kind)
         if self.state.phase is not Phase.HOLDING and phases.of_process(Phase.HOLDING):
             holding.release("the backward pass of another call")
         wish.unfinished.discard(self)
@@ -342,7 +394,10 @@ class CallInTurns:
             grads = [None if grad is None else grad * scale for grad in grads]
         only = None if wish.weights is None else list(wish.weights)
         with self._resumed():
-            self._on_worker(self._serve_all, grads, only, not wish.unfinished)
+            if self._is_optional:
+                self._on_worker(self._serve_if_all_come, grads, only)
+            else:
+                self._on_worker(self._serve_all, grads, only, not wish.unfinished)
         if not wish.unfinished:
             self.model.end_step()
         self._due = self._turns[::-1]  # for `retain_graph`
@@ -363,6 +418,43 @@ class CallInTurns:
             self.model.meet_for_backward(self._number)
         while self._due:
             self._serve(grads, only, is_last)
+
+    def _serve_if_all_come(self, grads: Grads, only: list[int] | None) -> None:
+        """Offers the backward pass, since other ranks may have left the call out of their loss."""
+        if not self._is_alone:
+            if why_alone := self.model.offer_backward(self._number, self._line).why_alone:
+                reason: str | None = f"other ranks do not run it: {why_alone}"
+            else:
+                reason = self._try_to_serve(grads, only)
+            if reason is None:
+                return
+            what = f"the backward pass of the call at {self._line}"
+            self.model.warn_of_whole(f"{what} runs unsplit, since {reason}")
+            self._is_alone = True
+            self._follow(plan_for_one_rank(self._request))
+            self._due = self._turns.copy()
+        self._serve(grads, only, is_last=False)
+
+    def _try_to_serve(self, grads: Grads, only: list[int] | None) -> str | None:
+        """Runs all backward passes. If one fails, it undoes them and returns the reason."""
+        own_streams = self._own_streams
+        weights = self._latest.reached_weights()
+        self.state.rewind = self.model.rewinder()
+        with ParkedGradients(weights):
+            try:
+                while self._due:
+                    self._serve(grads, only, is_last=False)
+                self._request.runtime.group.numbers(0)  # as in `_run_offered`
+                return None
+            except Exception as error:
+                obstacle = failures.restart(self.state, error)
+            finally:
+                self.state.rewind = None
+            for p in weights:
+                p.grad = None
+        self._own_streams = own_streams
+        self.model.obstacles.add(self._request.module, obstacle, is_lasting=True)
+        return str(obstacle)
 
     def _serve(self, grads: Grads, only: list[int] | None, is_last: bool) -> None:
         """Runs the next backward pass."""
@@ -394,12 +486,17 @@ class CallInTurns:
         inputs = len(self._request.differentiable)
         derivative = Derivative(grads, list(weights), inputs, wish.creates_graph)
         request = self._request.with_derivative(derivative)
-        with self._resumed():
-            number = self.model.next_number(Meeting.DERIVATIVE, self._number)
-            self._on_worker(self._due[-1].drop_graph)
+        if self._is_optional:  # split attention has no second derivative
+            self.model.warn_of_whole(f"torch.autograd.grad repeats the call at {self._line} whole")
+            plan, number = plan_for_one_rank(request), self._number
+        else:
+            with self._resumed():
+                plan, number = self.plan, self.model.next_number(Meeting.DERIVATIVE, self._number)
+                self._on_worker(self._due[-1].drop_graph)
         with phases.new_call(self.model, Phase.AGREEING) as state:
             state.move_to(Phase.REPLAY)
-            call = CallInTurns(state, self.model, request, self.plan, number, self.sums_on_owner)
+            state.offer = self.state.offer
+            call = CallInTurns(state, self.model, request, plan, number, self.sums_on_owner)
             with other_draws.diverted(), call._computing():
                 call._on_worker(call._finish_forward_passes)
             found, _ = call._give_to_script()

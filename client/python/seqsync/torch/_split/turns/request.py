@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import io
 import types
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -22,6 +23,7 @@ from seqsync.torch._split.backward.gradients import Grads
 from seqsync.torch._split.backward.reducers import FsdpOptions
 from seqsync.torch._split.outputs import logits
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
+from seqsync.torch._split.phases import OfferTerms
 from seqsync.torch._split.short.limits import Limits
 from seqsync.torch._split.state.frozen import FrozenWeights
 from seqsync.torch._split.state.large.lending import read_whole
@@ -31,7 +33,8 @@ from seqsync.torch._split.turns.threads import Surroundings
 
 Method = Callable[[Inputs], Any]  # calls the model as the script has
 
-_NOT_SENT = _packages.PROCESS_OBJECTS - {"torch", "numpy"}
+_OF_THREADS = {"threading", "_thread", "tensorboard", "tensorboardX"}  # locks and loggers
+_NOT_SENT = (_packages.PROCESS_OBJECTS - {"torch", "numpy"}) | _OF_THREADS
 
 
 class Derivative(NamedTuple):
@@ -61,6 +64,8 @@ def _stays_on_rank(value: object) -> bool:
     """
     if isinstance(value, types.FunctionType):
         return "<" in value.__qualname__  # pickle names the others
+    if isinstance(value, io.IOBase):  # from a readable one, each rank would read its own batch
+        return value.closed or not value.readable()
     if isinstance(value, (nn.Module, types.MethodType, *contents.GENERATORS)):
         return True
     return type(value).__module__.partition(".")[0] in _NOT_SENT
@@ -87,7 +92,7 @@ class Request:
         inputs: The script's arguments.
         arguments: The result of `pack_arguments`.
         changing: See `SavedState`.
-        is_averaged: Whether a wrapper has made the ranks' trainable weights equal.
+        offer: The terms of an offered call.
     """
 
     def __init__(
@@ -98,7 +103,7 @@ class Request:
         inputs: Inputs,
         arguments: Packed,
         changing: set[str] | None,
-        is_averaged: bool,
+        offer: OfferTerms | None,
     ) -> None:
         self.runtime = runtime
         self.module = module
@@ -121,10 +126,14 @@ class Request:
         # Beside a backbone, the model may have an average of it, which the script updates.
         self.unused = set(map(id, runtime.settings.module.parameters()))
         self.unused -= {id(p) for p, _ in self._trainable}
-        # A trainer may evaluate before DDP has given all ranks the first weights of rank 0.
-        lends_all = not (self.has_gradients or is_averaged)
-        self.frozen = FrozenWeights(runtime, self.unused, lends_all, reach.wait_for_threads)
-        self.state = SavedState(reach, changing)
+        # Nothing is known of the purpose of such a call, so it gets the strictest checks.
+        self.is_unknown = offer is not None and not offer.is_in_trainer
+        self.state = SavedState(reach, changing, self.is_unknown and not self.has_gradients)
+        # Ranks may validate different weights, as before DDP has given them those of rank 0.
+        lends_all = not self.has_gradients
+        self.frozen = FrozenWeights(
+            runtime, self.unused, lends_all, self.is_unknown, reach.wait_for_threads
+        )
         lent = self.state.to_lend(runtime.group, self.stream_device)
         self._streams = streams.get_states(self.stream_device)
         state = pack((self._streams, lent), "an attribute", to_send=True)
@@ -145,6 +154,9 @@ class Request:
         return self.surroundings.has_float16 or any(
             p.dtype == torch.float16 for p, _ in self._trainable
         )
+
+    def weights(self) -> list[Tensor]:
+        return [p for p, _ in self._trainable]
 
     def trainable(self) -> list[Tensor]:
         return [p for p, is_trainable in self._trainable if is_trainable]

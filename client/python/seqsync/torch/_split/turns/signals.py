@@ -182,7 +182,7 @@ class _Signals:
 def _watch_optimizers() -> None:
     """Takes an optimizer's step as the sign that a script has averaged its gradients itself."""
 
-    def after_step() -> None:
+    def after_step(_optimizer: object) -> None:
         if not phases.of_process(phases.Phase.HOLDING, phases.Phase.RETURNED, *phases.BUSY):
             _signals.end_step()
 

@@ -12,18 +12,23 @@ with gradients of zero.
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from seqsync.torch._core import streams
 from seqsync.torch._models.sending.packing import Packed
+from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Grads
 from seqsync.torch._split.calls.watched import WatchedModel
-from seqsync.torch._split.phases import CallState
+from seqsync.torch._split.outputs.caches import UnaskedCache
+from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short import head
 from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.turns import other_draws, threads
 from seqsync.torch._split.turns.passes import ForwardResult, Graph, Passes
 from seqsync.torch._split.turns.request import Request
 from seqsync.torch._transport.group import Group
@@ -62,7 +67,7 @@ class WholePasses(Passes):
         super().__init__(state, model, request, owner, sums_on_owner=False)
         self._group = _Alone()
         self._heads = plan.heads
-        self._all_take_part = model.communicates
+        self._all_take_part = model.communicates and bool(plan.sizes)
 
     @property
     def _is_idle(self) -> bool:
@@ -115,3 +120,37 @@ class WholePasses(Passes):
         if self.is_own:
             return grads, rest
         return [graph.outputs.zero(i) if x else None for i, x in enumerate(are_used)], shared
+
+
+def plan_for_one_rank(request: Request) -> TurnPlan:
+    """Returns the plan with which this rank repeats its call without the others."""
+    return TurnPlan(owners=(), whole=[request.runtime.group.rank], heads=(), sizes=())
+
+
+def late_cache(model: WatchedModel, request: Request, number: int, _: object) -> UnaskedCache:
+    """Returns a stand-in that computes the KV cache `number` of a call if the script uses it."""
+    is_inference = torch.is_inference_mode_enabled()
+    return UnaskedCache(functools.partial(_compute_cache, model, request, is_inference, number))
+
+
+def _compute_cache(
+    model: WatchedModel, request: Request, is_inference: bool, number: int
+) -> object:
+    model.warn_of_whole("the script uses a KV cache, so its call is repeated; pass use_cache=True")
+    caches: dict[int, object] = {}
+    with phases.new_call(model, Phase.AGREEING) as state, other_draws.diverted():
+        state.move_to(Phase.REPLAY)
+        passes = WholePasses(state, model, request, plan_for_one_rank(request))
+        passes.replace_cache = caches.setdefault
+
+        def repeat() -> None:
+            with state.joined(), torch.inference_mode(is_inference):
+                with torch.set_grad_enabled(request.has_gradients):
+                    passes.forward()
+
+        restore_streams = streams.snapshot(request.stream_device)
+        try:
+            threads.on_worker(request.stream_device, repeat)
+        finally:
+            restore_streams()
+    return caches[number]

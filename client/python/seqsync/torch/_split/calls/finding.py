@@ -1,0 +1,96 @@
+"""Finds the models that are in no wrapper, such as teachers, at their first long call.
+
+The class of each module that has a stack of layers gets a check before its calls. A hook on all
+modules would slow every layer down. A module itself stays as it is until one of its calls is worth
+offering, so a text encoder with short prompts is never changed.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from seqsync import _patches
+from seqsync.torch._core.consistency import replicas
+from seqsync.torch._internals import compat
+from seqsync.torch._models.adapter import Adapter
+from seqsync.torch._models.arguments import by_name
+from seqsync.torch._models.module_tree import has_stack, is_stack
+from seqsync.torch._models.turns import wrappers
+from seqsync.torch._models.turns.adapter import process
+from seqsync.torch._models.wrap import Args, Kwargs
+from seqsync.torch._split import phases
+from seqsync.torch._split.calls import offers, parts, rule, watching
+from seqsync.torch._split.calls.watched import MARK, VariableState
+
+_candidates = WeakIdKeyDictionary()  # the modules that may be watched; it is used as a set
+_runs: list[VariableState] = []  # that of this process, once it has begun to look for models
+
+
+def look_at(built: list[nn.Module], run: VariableState) -> None:
+    """Prepares to find the models among the modules that the script has `built` lately."""
+    _runs[:] = [run]
+    offers.are_possible()  # another rank may offer a call before this one makes any
+    inner = {id(child) for module in built for child in module.children()}
+    for root in built:
+        if id(root) in inner or is_stack(root) or not has_stack(root):
+            continue
+        for module in root, *parts.backbones(root):
+            if _may_be_model(module):
+                _candidates[module] = None
+                _patches.module_calls(type(module), _checked_call)
+
+
+def ignore(model: nn.Module) -> None:
+    """Keeps `model` and its parts from being found."""
+    for module in model.modules():
+        _candidates.pop(module, None)
+
+
+def _may_be_model(module: nn.Module) -> bool:
+    """Returns True for a watched model too, since the script may copy it."""
+    if type(module) is nn.Sequential:  # a class that most layers use
+        return False
+    return parts.has_forward(module) and wrappers.unwrap(module) is module
+
+
+@compat.never_begins_graph
+def _checked_call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+    """Takes the place of the method that runs a module's hooks and its `forward`."""
+    call = getattr(nn.Module, compat.CALL_METHOD)
+    if torch.compiler.is_dynamo_compiling() or not _is_candidate(module):
+        return call(module, *args, **kwargs)
+    if _watch_if_long(module, args, kwargs):
+        return getattr(module, compat.CALL_METHOD)(*args, **kwargs)
+    return call(module, *args, **kwargs)
+
+
+@compat.outside_graphs
+def _is_candidate(module: nn.Module) -> bool:
+    if not _runs or vars(module).get(MARK) or rule.is_inside_call() or phases.is_in_backward():
+        return False
+    (run,) = _runs
+    if rule.is_traced() or not rule.can_offer(run):
+        return False
+    run.find_models()  # it may be a new copy
+    return module in _candidates
+
+
+@compat.outside_graphs
+def _watch_if_long(module: nn.Module, args: Args, kwargs: Kwargs) -> bool:
+    if not rule.is_worth_offering(None, module, by_name(module.forward, args, kwargs)):
+        return False
+    if not watching.is_new(module) or _is_split_by_script(module):
+        return False
+    watching.watch_found(module, _runs[0])
+    return True
+
+
+def _is_split_by_script(module: nn.Module) -> bool:
+    """Returns whether the script has lines for seqsync, which overrule the variable."""
+    if process.has_loop or not all(getattr(x, "is_watched", False) for x in Adapter.of_process()):
+        return True
+    return not Adapter.of_process() and any(map(replicas.is_marked_equal, module.parameters()))

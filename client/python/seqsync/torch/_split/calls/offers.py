@@ -1,0 +1,242 @@
+"""Finds out whether all ranks make a call that one of them may make alone.
+
+Note [Offers]
+A collective would hang if a rank never came. So a rank *offers* its call: it adds one to a counter
+in the launcher's store. Once all ranks have done so, the offer is accepted. Until then, a rank may
+*withdraw* its offer by a compare-and-set. So all ranks get the same answer, and none can hang.
+
+A thread of each rank posts how many collectives that rank has begun. A rank that has begun one more
+than the offering rank has passed the call. Only a rank that shows no such sign, as when it waits
+for a file, is waited for by the clock.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import itertools
+import json
+import os
+import threading
+import time
+import zlib
+from collections import deque
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+
+from seqsync import _waits
+from seqsync.torch._internals import compat
+
+WAIT_SECONDS = 5.0  # for a rank that shows no sign
+LONG_WAIT_SECONDS = 300.0  # likewise, if the call is unlikely to fit whole
+_POST_SECONDS = 0.012  # between two looks at this rank's counts
+_TIMEOUTS_MAX = 3  # in a row at one line, for a rank that has come there before
+_REMEMBERED = 64  # lines, and kinds of calls
+
+
+class OfferResult(NamedTuple):
+    """Says whether all ranks have made an offer, and whether any of them needs a turn."""
+
+    why_alone: str | None = None
+    needs_turns: bool = False
+    may_be_late: bool = False  # a missing rank has shown no sign, and so may still come
+
+
+class _Open(NamedTuple):
+    """Describes an open offer. If two ranks have different ones, the lesser is withdrawn."""
+
+    was_accepted: bool  # an earlier one of its kind
+    key: str
+    full_count: int  # of the counter, once all ranks have come
+
+
+class _Offers:
+    """Holds what this process remembers of its offers, and posts its progress."""
+
+    def __init__(self) -> None:
+        self._reset(can_offer=True)
+
+    def _reset(self, can_offer: bool) -> None:
+        self._can_offer = can_offer
+        self._starts = 0
+        self._open: _Open | None = None
+        self._sites: deque[int] = deque(maxlen=_REMEMBERED)  # where this rank has made offers
+        self._timeouts: deque[int] = deque(maxlen=_REMEMBERED)  # the site of each
+        self._accepted: deque[str] = deque(maxlen=_REMEMBERED)
+        self._posted: object = None
+        self._lock = threading.Lock()  # it is held for one write to the store
+        self._stopped = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def after_fork(self) -> None:
+        """Keeps a child of a rank, such as a loader's worker, away from that rank's store."""
+        self._reset(can_offer=not dist.is_initialized())
+
+    def are_possible(self) -> bool:
+        """Returns whether this process is a rank. From then on, it posts its progress."""
+        if not (self._can_offer and dist.is_initialized() and dist.get_world_size() > 1):
+            return False
+        if self._thread is None and threading.main_thread().is_alive():
+            self._thread = threading.Thread(target=self._run, name="seqsync offers", daemon=True)
+            self._thread.start()
+        return True
+
+    def note_start(self) -> None:
+        """Counts the start of a model's job, which waits for all ranks like a collective."""
+        self._starts += 1
+
+    # Offering
+
+    def offer(
+        self, kind: str, size: int, needs_turns: bool, seconds: float, line: str | None = None
+    ) -> OfferResult:
+        """Offers a call, and waits until that is accepted or withdrawn.
+
+        Args:
+            kind: Is equal on the ranks that make the same call.
+            size: The number of ranks that must come: those of a group, or all.
+            needs_turns: False if this rank's call fits whole. If any rank passes True, all must
+                meet in a collective before their next offer of this kind.
+            seconds: The longest wait for a rank that shows no sign.
+            line: That of the call. With it, a wait that was in vain there is not repeated.
+        """
+        first = dist.get_rank() // size * size
+        key = f"{size}/{first}/{kind}"
+        site = zlib.crc32(f"{os.path.basename(line)} {kind}".encode()) if line else None
+        if site is not None and site not in self._sites:
+            self._sites.append(site)
+        try:
+            result = self._offer(key, range(first, first + size), needs_turns, seconds, site)
+        except dist.DistError:
+            self._can_offer = False  # PyTorch would log each further attempt
+            return OfferResult("the process with the launcher's store has ended")
+        if not result.why_alone:
+            self._timeouts = deque((x for x in self._timeouts if x != site), _REMEMBERED)
+            if key not in self._accepted:
+                self._accepted.append(key)
+        return result
+
+    def _offer(
+        self, key: str, ranks: range, needs_turns: bool, seconds: float, site: int | None
+    ) -> OfferResult:
+        store = _store()
+        size = len(ranks)
+        if needs_turns:  # before the offer, so that every rank sees it
+            store.set(f"{key}/long", str(store.add(key, 0) // size))
+        count = store.add(key, 1)
+        number = (count - 1) // size
+        own = _Open(key in self._accepted, key, (number + 1) * size)
+        if count < own.full_count:
+            self._open = own
+            try:
+                withdrawal = self._wait(own, ranks, seconds, site)
+            finally:
+                is_withdrawn = self._close(own)
+            if withdrawal and is_withdrawn:
+                return withdrawal
+        return OfferResult(needs_turns=int(store.compare_set(f"{key}/long", "", "-1")) == number)
+
+    def _wait(
+        self, own: _Open, ranks: range, seconds: float, site: int | None
+    ) -> OfferResult | None:
+        """Returns None once all ranks have come, or else the reason to withdraw."""
+        store = _store()
+        start = time.monotonic()
+        peers = itertools.cycle(rank for rank in ranks if rank != dist.get_rank())
+        progress = self._progress()
+        timeouts = 0 if site is None else self._timeouts.count(site)
+        while store.add(own.key, 0) < own.full_count:
+            rank = next(peers)
+            post = store.compare_set(f"rank/{rank}", "", "[{}, null, []]")
+            counts, other, sites = json.loads(post)
+            if any(counts.get(name, 0) > count for name, count in progress.items()):
+                return OfferResult(f"rank {rank} has gone on without it")
+            if other and _must_give_way(own, _Open(*other)):
+                return OfferResult(f"rank {rank} makes another call")
+            waited = time.monotonic() - start
+            if waited > seconds and site is not None:
+                self._timeouts.append(site)
+            if waited > seconds or timeouts >= (_TIMEOUTS_MAX if site in sites else 1):
+                return OfferResult(f"a rank has not come within {seconds:.0f} s", may_be_late=True)
+            time.sleep(min(0.0002 + waited / 20, 0.05))
+        return None
+
+    def _close(self, own: _Open) -> bool:
+        """Withdraws the offer, and returns False if the last rank has come first."""
+        store = _store()
+        self._open = None
+        # Each withdrawal writes its own text for the number, to tell whose write has succeeded.
+        spaces = " " * (dist.get_rank() + 1)
+        seen = store.get(own.key).decode()
+        while int(seen) < own.full_count:
+            wanted = f"{spaces}{int(seen) - 1}"
+            seen = store.compare_set(own.key, seen, wanted).decode()
+            if seen == wanted:
+                self._post()
+                return True
+        return False
+
+    def are_equal(self, value: int) -> bool:
+        """Returns whether all ranks pass the same `value`. It follows an accepted offer of all."""
+        size = dist.get_world_size()
+        _store().set(f"value/{dist.get_rank()}", str(value))
+        if self.offer("comparison", size, False, LONG_WAIT_SECONDS).why_alone:
+            return False
+        return len(set(_store().multi_get([f"value/{rank}" for rank in range(size)]))) == 1
+
+    # Posting
+
+    def _progress(self) -> dict[str, int]:
+        own = {"starts": self._starts}
+        return compat.collectives_begun() | _waits.collectives_begun(None) | own
+
+    def _state(self) -> object:
+        return self._progress(), self._open, list(self._sites)
+
+    def _post(self) -> None:
+        with self._lock:
+            state = self._state()
+            if state != self._posted:
+                _store().set(f"rank/{dist.get_rank()}", json.dumps(state))
+                self._posted = state
+
+    def _run(self) -> None:
+        """Posts a state once it has lasted. A rank that has gone on alone must soon wait."""
+        previous = None
+        while self._can_offer and not self._stopped.wait(_POST_SECONDS):
+            with contextlib.suppress(RuntimeError, ValueError):  # the script has ended its group
+                state = self._state()
+                if state == previous and state != self._posted:
+                    try:
+                        self._post()
+                    except dist.DistError:
+                        self._can_offer = False
+                previous = state
+
+    def stop(self) -> None:
+        """Ends the thread, which would abort the process if it were inside PyTorch at the exit."""
+        self._stopped.set()
+        if self._thread:
+            self._thread.join(WAIT_SECONDS)
+
+
+def _must_give_way(own: _Open, other: _Open) -> bool:
+    if other.key == own.key or other < own:
+        return False
+    return bool(_store().add(other.key, 0) < other.full_count)  # or else that post is outdated
+
+
+def _store() -> Any:
+    """Returns the script's store. torchrun may keep its contents over a restart."""
+    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    return dist.PrefixStore(f"seqsync/offers/{attempt}", compat.default_store())
+
+
+_offers = _Offers()
+are_possible = _offers.are_possible
+note_start = _offers.note_start
+offer = _offers.offer
+are_equal = _offers.are_equal
+atexit.register(_offers.stop)
+os.register_at_fork(after_in_child=_offers.after_fork)
