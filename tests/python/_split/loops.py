@@ -242,7 +242,6 @@ def training_call_on_rank_0(job):
         dist.barrier()
 
 
-@expecting(whole=True, warning="since it is in eval mode")
 def training_in_eval_mode(job):
     model = job.wrap().eval()
     job.train(model, lambda x, _: error(model(x), x))
@@ -253,7 +252,6 @@ def forward_called_directly(job):
     job.train(model, lambda x, _: error(model.forward(x), x))
 
 
-@expecting(whole=True, warning="does not go through DDP")
 def backbone_called_directly(job):
     model = job.wrap(lambda: nn.Sequential(Net(), nn.Tanh()))
     job.train(model, lambda x, _: error(model(x), job.nets[0][0](x.flip(1))))
@@ -337,7 +335,7 @@ def more_calls_on_one_rank(job):
     job.train(model, loss_of, steps=5)
 
 
-@expecting(whole=True, warning="it is checkpointed as a whole")
+@expecting(whole=True)
 def checkpoint_of_the_model(job):
     model = job.wrap()
     job.train(

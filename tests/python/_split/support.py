@@ -14,6 +14,7 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from gpu.support import fully_shard
 from torch import nn
+from torch.distributed._composable.replicate import replicate
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 from turns.support import set_variable
@@ -104,6 +105,8 @@ class Job:
         optimizer = torch.optim.SGD([p for p in net.parameters() if p.requires_grad], lr=0.1)
         if wrapper == "DDP":
             model = DistributedDataParallel(net, **options)
+        elif wrapper == "replicate":
+            replicate(net)
         elif wrapper == "accelerate":
             model, optimizer = self.accelerator(accumulation).prepare(net, optimizer)
         elif wrapper == "Fabric":
@@ -149,11 +152,13 @@ class Job:
 
     def step(self, *models):
         for model in models:
+            for p in model.parameters() if self.wrapper == "none" else ():
+                dist.all_reduce(p.grad.div_(dist.get_world_size()))
             self.optimizers[model].step()
             self.optimizers[model].zero_grad()
 
     def no_sync(self, model, is_on):
-        if self.wrapper == "FSDP2":
+        if self.wrapper in ("FSDP2", "replicate"):
             model.set_requires_gradient_sync(not is_on)
         if self.wrapper == "Fabric":
             return self._framework.no_backward_sync(model, is_on)

@@ -1,5 +1,6 @@
 """Unchanged loops have the weights, logs and random streams of their plain runs, on every rank."""
 
+import functools
 import importlib
 import os
 import time
@@ -187,7 +188,7 @@ def _gradients():
     counts = []
     events = []
 
-    def count_gradients(p):
+    def count_gradients(p, *_):
         gradients[p.grad] = None
         counts.append(len(gradients))
         events.append("gradient")
@@ -198,8 +199,9 @@ def _gradients():
 
     dist.all_reduce = averaging  # an unknown hook would get each rank's own gradients
     model.register_comm_hook(None, default_hooks.allreduce_hook)
-    for p in model.parameters():
-        p.register_post_accumulate_grad_hook(count_gradients)
+    for p in model.parameters():  # a hook on the weight itself would run once, after all turns
+        node = torch.autograd.graph.get_gradient_edge(p).node
+        node.register_hook(functools.partial(count_gradients, p))
     for i in range(6):
         events.clear()
         if i == 2:  # until the first average, each rank gets the gradients of its own batch

@@ -133,7 +133,7 @@ def features_by_a_hidden_route(job):
 
 def step_inside_backward(job):
     model = job.wrap()
-    job.nets[0].last.bias.register_hook(lambda _: job.optimizers[model].step())
+    job.nets[0].last.register_full_backward_hook(lambda *_: job.optimizers[model].step())
     yield model, error(model(job.batch()), 1)
 
 
@@ -308,8 +308,8 @@ def test_a_wait_that_no_collective_shows_is_named_by_the_timeout(launch):
 
 def _without_a_wrapper():
     set_variable(2)
-    job = Job("none")
-    model = job.wrap()
+    job = Job("alone")
+    model = job.wrap(lambda: torch.nn.Linear(WIDTH, WIDTH))
     with pytest.warns(seqsync.SeqsyncWarning, match="has split nothing before the first") as caught:
         job.train(model, lambda x, _: error(model(x), x))
     return [str(x.message) for x in caught]
@@ -317,4 +317,4 @@ def _without_a_wrapper():
 
 def test_training_that_splits_nothing_says_so_at_the_first_step(launch):
     (text,), _ = launch(lambda: _without_a_wrapper() if dist.get_rank() == 0 else None)
-    assert "no model that is in DDP, FSDP2 or DeepSpeed" in text
+    assert "no module with a stack of layers has had a long call" in text

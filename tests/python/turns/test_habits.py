@@ -186,16 +186,16 @@ def _gathers_inside_the_model():
         return flat_state(script.raw_model)
 
     expected = run(with_experts), run(Contrastive)
-    set_variable(2)
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", seqsync.SeqsyncWarning)
-        torch.testing.assert_close(run(with_experts), expected[0], atol=1e-5, rtol=0)
-    with pytest.warns(seqsync.SeqsyncWarning, match="needs the batches of all ranks at once"):
-        torch.testing.assert_close(run(Contrastive), expected[1], atol=1e-5, rtol=0)
+    lines = set_variable(2)
+    warnings.simplefilter("error", seqsync.SeqsyncWarning)
+    actual = run(with_experts), run(Contrastive)
+    torch.testing.assert_close(actual, expected, atol=1e-5, rtol=0)
+    return lines
 
 
-def test_only_a_model_whose_experts_gather_is_split(launch):
-    launch(_gathers_inside_the_model)
+def test_only_a_model_whose_experts_gather_takes_turns_as_a_whole(launch):
+    (line,) = (x for x in launch(_gathers_inside_the_model)[0] if "its own turns" in x)
+    assert "Contrastive" in line and "needs the batches of all ranks at once" in line
 
 
 def _python(code, **variables):

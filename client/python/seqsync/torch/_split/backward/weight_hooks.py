@@ -10,14 +10,13 @@ order is fixed, since they may begin collectives with a group that has run whole
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
 from seqsync.torch._internals import compat
 from seqsync.torch._models.hooks import is_of_script
-from seqsync.torch._split.backward.gradients import stamps_of
 from seqsync.torch._split.backward.local_gradients import ParkedGradients
 
 
@@ -48,12 +47,14 @@ def _do_nothing(*_: object) -> None:
 
 
 @contextlib.contextmanager
-def muted(hooked: Sequence[HookedWeight]) -> Iterator[None]:
-    """Keeps the script's hooks on these weights from running inside the block."""
+def muted(
+    hooked: Sequence[HookedWeight], stand_in: Callable[..., None] = _do_nothing
+) -> Iterator[None]:
+    """Runs `stand_in` in the place of the script's hooks on these weights, inside the block."""
     tables = (table for each in hooked for table in each.tables)
     hooks = [(table, *item) for table in tables for item in table.items() if _is_of_script(item[1])]
     for table, key, _ in hooks:
-        table[key] = _do_nothing
+        table[key] = stand_in
     try:
         yield
     finally:
@@ -82,10 +83,9 @@ def postponed(hooked: Sequence[HookedWeight]) -> Iterator[None]:
 @contextlib.contextmanager
 def postponed_in_fsdp(hooked: Sequence[HookedWeight]) -> Iterator[None]:
     """Likewise under FSDP2, which itself calls the hooks of a shard after each reduction."""
-    weights = [each.weight for each in reversed(hooked)]
-    before = stamps_of(weights)
-    with muted(hooked):
+    reduced: set[int] = set()
+    with muted(hooked, lambda p: reduced.add(id(p))):
         yield
-    for p, old, new in zip(weights, before, stamps_of(weights), strict=True):
-        if old != new:
+    for p, _ in reversed(hooked):
+        if id(p) in reduced:
             compat.run_accumulation_hooks(p)

@@ -124,8 +124,11 @@ def is_worth_offering(model: WatchedModel | None, module: nn.Module, inputs: Inp
     )
     if not has_stack(module) or (parts.is_part_of_frozen_model(module) and not needs_gradient):
         return False
-    if is_longer_than_prompt(inputs):
-        return True
+    return is_longer_than_prompt(inputs) or _gets_training_batches(module, needs_gradient)
+
+
+def _gets_training_batches(module: nn.Module, needs_gradient: bool) -> bool:
+    """Returns whether `module` seems to get the samples of the training, which may be long."""
     trained = [x for x in watched.models() if x.has_trained or x.reducer.must_be_called]
     if not trained:
         is_training = torch.is_grad_enabled() and module.training

@@ -1,0 +1,428 @@
+"""Long calls that all ranks make take turns, in any wrapper or none. Other calls run whole."""
+
+import contextlib
+import copy
+import dataclasses
+import os
+import random
+import types
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
+from turns.support import launch as launch
+from versions import has, needs
+
+import seqsync.torch
+from _split.loops import llama
+from _split.short import threshold
+from _split.support import PROBES, WIDTH, Net, compare, error, expecting
+from _split.test_drawn import seeds_from
+from seqsync.torch._split.calls import offers
+
+pytestmark = pytest.mark.slow
+
+thorough = pytest.mark.thorough
+needs_fsdp = needs("torch", "2.6", "FSDP2 on CPUs")
+ALONE = "other ranks do not (make the call|run it)"
+
+
+@contextlib.contextmanager
+def splitting(is_expected=True):
+    """Asserts that the calls inside the block are split under the variable, or that none is."""
+    before = dict(PROBES)
+    yield
+    own, total = (PROBES[name] - before.get(name, 0) for name in ("own tokens", "tokens"))
+    if is_expected and os.environ.get("SEQSYNC_SPLIT"):
+        assert own < 0.65 * total
+    else:
+        assert own == total
+
+
+def compare_all_lengths(cases):
+    with threshold("0"):
+        return compare(2, cases)
+
+
+def frozen(job, make=Net):
+    with torch.random.fork_rng([]):
+        torch.manual_seed(7)
+        return make().to(job.device).eval().requires_grad_(False)
+
+
+def validate(job, model, mode=torch.no_grad, tokens=None):
+    with mode():
+        job.log.append(model.eval()(job.batch(tokens)).std().item())
+    model.train()
+
+
+def train(job, model, steps=1):
+    job.train(model, lambda x, _: error(model(x), x), steps=steps)
+
+
+# The rule
+
+
+def validation_teacher_and_backbone(job):
+    model = job.wrap()
+    teacher = frozen(job)
+    validate(job, model, torch.inference_mode)
+    job.train(model, lambda x, _: error(teacher(model(x)), teacher(x)), steps=1)
+    validate(job, copy.deepcopy(job.nets[0]))
+
+
+def hooks_that_average(job):
+    """The first hook is not linear, and its weight is also in the loss."""
+    model = job.wrap()
+
+    def average(p):
+        job.log.append(p.grad.norm().item())
+        dist.all_reduce(p.grad.div_(dist.get_world_size()))
+
+    model.last.weight.register_hook(lambda grad: grad.clamp(-0.01, 0.01))
+    for p in model.parameters():
+        p.register_post_accumulate_grad_hook(average)
+    for _ in range(2):
+        (error(model(job.batch(40 + job.rank)), 1) + model.last.weight.square().mean()).backward()
+    job.optimizers[model].step()
+    job.log.sort()
+
+
+@pytest.mark.oldest
+def test_the_usual_calls(launch):
+    cases = [("none", hooks_that_average), ("DDP", validation_teacher_and_backbone)]
+    launch(compare_all_lengths, cases)
+
+
+def steps_in_hooks(job):
+    model = job.wrap()
+    optimizers = {p: torch.optim.SGD([p], 0.1) for p in model.parameters()}
+
+    def step(p):
+        dist.all_reduce(p.grad)
+        optimizers[p].step()
+        p.grad = None
+
+    for p in optimizers:
+        p.register_post_accumulate_grad_hook(step)
+    for _ in range(2):
+        job.backward(error(model(job.batch()), 1), model)
+
+
+def gradients_in_one_buffer(job):
+    model = job.wrap()
+    weights = list(model.parameters())
+    buffer = torch.zeros(sum(p.numel() for p in weights))
+    for p, part in zip(weights, buffer.split([p.numel() for p in weights]), strict=True):
+        p.grad = part.view_as(p)
+    for _ in range(2):
+        job.backward(error(model(job.batch()), 1), model)
+        dist.all_reduce(buffer)
+        job.optimizers[model].step()
+        buffer.zero_()
+
+
+def logging_hook(job):
+    model = job.wrap()
+
+    def log(p):
+        job.log.append(getattr(p.grad, "to_local", p.grad.detach)().norm().item())
+
+    job.nets[0].last.weight.register_post_accumulate_grad_hook(log)
+    train(job, model, steps=2)
+
+
+@expecting(whole=True, warning="does not seem to average its gradients.*parallelize")
+def never_averaged(job):
+    model = job.wrap()
+    for _ in range(3):
+        job.backward(error(model(job.batch()), 1), model)
+        job.optimizers[model].step()
+
+
+def wrapped_after_a_call(job):
+    net = job.wrap()
+    train(job, net)
+    model = DistributedDataParallel(net)
+    job.optimizers[model] = job.optimizers[net]
+    train(job, model)
+
+
+def layers_in_a_dict(job):
+    class WithDict(Net):
+        def __init__(self):
+            super().__init__()
+            self.layers = nn.ModuleDict({str(i): block for i, block in enumerate(self.blocks)})
+            del self.blocks
+            self.blocks = tuple(self.layers.values())
+
+    train(job, job.wrap(WithDict))
+
+
+@thorough
+@needs_fsdp
+def test_wrappers_and_hooks(launch):
+    alone = steps_in_hooks, gradients_in_one_buffer, never_averaged, wrapped_after_a_call
+    cases = [("none", loop) for loop in alone]
+    cases += [("DDP", logging_hook), ("FSDP2", logging_hook), ("FSDP2", layers_in_a_dict)]
+    launch(compare_all_lengths, cases)
+
+
+# Calls that run whole
+
+
+class Failing(Net):
+    """It fails on the shards of one rank, as a custom kernel may."""
+
+    fails_in = None
+
+    def forward(self, x):
+        y = super().forward(x)
+        is_split = seqsync.torch.local_part(y).numel() < y.numel()
+        if is_split and self.fails_in == "forward" and dist.get_rank() == 1:
+            raise TypeError("this kernel needs a plain tensor")
+        if is_split and self.fails_in == "backward":
+            y.register_hook(lambda grad: grad * (1 / (dist.get_rank() != 1)))
+        return y
+
+
+@expecting(whole=True, warning="its turn has failed: TypeError: this kernel")
+def failure_before_a_backward_pass(job):
+    model = job.wrap(Failing)
+
+    def loss_of(x, _):
+        with splitting():
+            y = model(x)
+        with torch.no_grad(), mock.patch.object(job.nets[0], "fails_in", "forward"):
+            target = job.nets[0](x.flip(1))
+        return error(y, target)
+
+    job.train(model, loss_of, steps=2)
+
+
+@expecting(whole=True, warning="its turn has failed: ZeroDivisionError")
+def failure_in_a_backward_pass(job):
+    model = job.wrap(Failing)
+    train(job, model)
+    error(model(job.batch()), 2).backward()
+    model.fails_in = "backward"
+    train(job, model, steps=2)
+
+
+@expecting(whole=True, warning="torch.autograd.grad repeats the call")
+def guidance_on_one_rank(job):
+    model = job.wrap()
+    critic = frozen(job)
+    x = job.batch().requires_grad_()
+    with splitting():
+        score = critic(x).mean()
+    if job.rank == 0:
+        job.log.append(torch.autograd.grad(score, x)[0].norm().item())
+    train(job, model)
+
+
+@thorough
+@pytest.mark.parametrize("workers", [2, 4])
+def test_an_offered_call_falls_back(launch, workers):
+    cases = [("none", failure_in_a_backward_pass), ("DDP", failure_before_a_backward_pass)]
+    launch(compare_all_lengths, [*cases, ("DDP", guidance_on_one_rank)], workers=workers)
+
+
+@expecting(warning="the script uses a KV cache|position_ids mark packed documents")
+def default_cache(job):
+    model = job.wrap(llama)
+    ids = (job.batch()[..., 0] * 1000).long() % 1024
+    job.train(model, lambda *_: model(ids, labels=ids).loss, steps=1)
+    net = job.nets[0].eval()
+    with torch.inference_mode():
+        cache = net(ids).past_key_values
+        assert ("Unasked" in type(cache).__name__) == bool(os.environ.get("SEQSYNC_SPLIT"))
+        for each in copy.deepcopy(cache), net(ids).past_key_values:
+            job.log.append(net(ids[:, :1], past_key_values=each).logits.std().item())
+        positions = torch.arange(ids.shape[1])[None] % 10
+        job.log.append(net(ids, position_ids=positions).logits.std().item())
+
+
+def argument_written_in_inference_mode(job):
+    class Filling(Net):
+        def forward(self, x, out):
+            return out.copy_(super().forward(x))
+
+    model = job.wrap(Filling)
+    job.train(model, lambda x, _: error(model(x, x.clone()), x), steps=1)
+    with torch.inference_mode():
+        x = job.batch()
+        model(x, out := torch.zeros_like(x))
+        job.log.append(out.std().item())
+
+
+@thorough
+def test_what_a_call_leaves_for_decoding(launch):
+    cases = [("DDP", default_cache), ("DDP", argument_written_in_inference_mode)]
+    launch(compare_all_lengths, cases)
+
+
+def with_calls(value, is_split):
+    @expecting(whole=True, warning="set SEQSYNC_SPLIT_CALLS=all")
+    def loop(job):
+        with mock.patch.dict(os.environ, SEQSYNC_SPLIT_CALLS=value):
+            model = job.wrap()
+            with splitting(is_split):
+                validate(job, model, tokens=1100)
+            with splitting():
+                train(job, model)
+
+    return loop
+
+
+@thorough
+@needs_fsdp
+def test_the_variable_chooses_the_calls(launch):
+    cases = [("FSDP2", with_calls("", False)), ("FSDP2", with_calls("all", True))]
+    _, runs = launch(compare, 2, [*cases, ("DDP", with_calls("training", False))])[0]
+    assert [len(warnings) for *_, warnings in runs] == [1, 0, 0]
+
+
+@expecting(whole=True)
+def short_calls(job):
+    encoder, model = job.wrap(), job.wrap()
+    for step in range(2):
+        with splitting(step == 0):  # before any turn, nothing shows that its memory is negligible
+            text = encoder(job.batch(20)).mean(1)
+        job.backward(error(model(job.batch(500) + text), 0), model)
+        job.step(encoder, model)
+    with splitting(False):
+        validate(job, model, tokens=300)
+    with splitting():  # the rank with the short batch takes part
+        validate(job, model, tokens=1100 if job.rank else 20)
+
+
+@expecting(whole=True, warning=ALONE)
+def large_logits_on_one_rank(job):
+    model = job.wrap(lambda: nn.Sequential(Net(), nn.Linear(WIDTH, 1 << 15)))
+    job.train(model, lambda x, _: model(x)[..., :9].square().mean(), steps=1)
+    if job.rank == 0:
+        with torch.no_grad():
+            logits = job.nets[0](job.batch(2100))
+            assert (type(logits) is torch.Tensor) != bool(os.environ.get("SEQSYNC_SPLIT"))
+            job.log.append(logits.logsumexp(-1).mean().item())
+    dist.barrier()
+
+
+@thorough
+def test_whole_calls_are_cheap(launch):
+    launch(compare, 2, [("DDP", short_calls), ("DDP", large_logits_on_one_rank)])
+
+
+# Obstacles
+
+
+class Reporting(Net):
+    def forward(self, x, reports=False, writer=None):
+        if reports:
+            dist.all_reduce(tokens := torch.tensor(x.shape[1]))
+            x = x * tokens / 100
+        return super().forward(x)
+
+
+def collective_in_some_calls(job):
+    model = job.wrap(Reporting)
+    passes = []
+    for step in range(5):
+        before = PROBES.get("passes", 0)
+        job.backward(error(model(job.batch(), reports=step in (0, 4)), 1), model)
+        job.step(model)
+        passes.append(PROBES["passes"] - before)
+    # With turns for each layer, the model's own code runs once.
+    assert (passes[1], passes[3]) == (1, 2 if os.environ.get("SEQSYNC_SPLIT") else 1)
+    with torch.no_grad():
+        job.log.append(model(job.batch(), reports=True).std().item())
+
+
+def open_file_and_checkpoint(job):
+    model = job.wrap(Reporting)
+    with open(os.devnull, "w") as file:
+        options = False, types.SimpleNamespace(file=file)
+
+        def loss_of(x, _):
+            return error(checkpoint(model, x.requires_grad_(), *options, use_reentrant=True), 1)
+
+        job.train(model, loss_of, steps=2)
+
+
+@thorough
+@pytest.mark.parametrize("workers", [2, 4])
+def test_an_obstacle_costs_only_what_it_must(launch, workers):
+    cases = [("DDP", collective_in_some_calls), ("DDP", open_file_and_checkpoint)]
+    lines, _ = launch(compare_all_lengths, cases, workers=workers)[0]
+    assert any("each layer of Reporting its own turns, since the collective" in x for x in lines)
+
+
+# Drawn scripts
+
+
+@dataclasses.dataclass
+class Calls:
+    """Draws calls beside the training, and for each the ranks that make it."""
+
+    seed: int
+    whole = True
+    warning = ALONE
+
+    def __call__(self, job):
+        draw = random.Random(self.seed)
+        model = job.wrap()
+        teacher = frozen(job)
+        train(job, model)
+        for _ in range(5):
+            kind = draw.choice(["validation", "teacher", "critic", "unused critic"])
+            everyone = range(dist.get_world_size())
+            is_for_all = draw.random() < 0.5 or (kind, job.wrapper) == ("validation", "FSDP2")
+            ranks = everyone if is_for_all else draw.sample(everyone, draw.choice(everyone[1:]))
+            with splitting() if is_for_all else contextlib.nullcontext():
+                self.step(job, model, teacher, kind, job.rank in ranks)
+
+    def step(self, job, model, teacher, kind, is_chosen):
+        if kind == "validation" and is_chosen:
+            with mock.patch.dict(os.environ, SEQSYNC_SPLIT_CALLS="all"):
+                validate(job, job.nets[0])
+        x = job.batch()
+        y = model(x)
+        loss = error(y, teacher(x) if kind == "teacher" and is_chosen else x)
+        if kind == "unused critic" or (kind == "critic" and is_chosen):
+            score = error(teacher(y), 0)
+            loss = loss + score if is_chosen else loss
+        job.backward(loss, model)
+        job.step(model)
+
+
+@thorough
+@pytest.mark.parametrize("workers", [2, 4])
+def test_drawn_calls(launch, workers):
+    wrappers = "none", "DDP", "replicate", *["FSDP2"] * has("torch", "2.6")
+    seeds = seeds_from(10 * workers, len(wrappers))
+    cases = [(wrappers[seed % len(wrappers)], Calls(seed)) for seed in seeds]
+    launch(compare_all_lengths, cases, workers=workers)
+
+
+def _race():
+    """Most offers are withdrawn at once, while another rank may be about to accept them."""
+    draw = random.Random(dist.get_rank())
+    answers = []
+    for _ in range(150):
+        seconds = draw.choice([0, 0.002, 0.05])
+        result = offers.offer("call", dist.get_world_size(), draw.random() < 0.3, seconds)
+        answers.append((result.why_alone is None, result.needs_turns))
+        dist.barrier()
+    assert offers.offer("call", dist.get_world_size(), False, 60).why_alone is None
+    return answers
+
+
+@thorough
+def test_all_ranks_get_the_same_answer(launch):
+    first, *others = launch(_race, workers=3)
+    assert others == [first, first]
