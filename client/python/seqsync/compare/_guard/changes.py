@@ -81,7 +81,8 @@ def changes_of(call: HeldCall) -> list[Change]:  # noqa: C901 (one case for each
 
 def changes_of_event(event: str, arguments: tuple[Any, ...]) -> list[Change]:
     """Returns the changes that one of `AUDIT_EVENTS` announces in this process."""
-    match event, *arguments:
+    announced: tuple[Any, ...] = event, *arguments
+    match announced:
         case "open", name, _, flags if flags & WRITE_FLAGS and not isinstance(name, int):
             # `tempfile` names the folder here, and its opener then announces the file.
             return [] if os.path.isdir(name) else _opening(_own_path(name), flags)
