@@ -352,6 +352,7 @@ def test_fsdp_on_a_two_dimensional_mesh(server):
     assert codes == [0] * 4, output
 
 
+@pytest.mark.thorough
 def test_wrong_arguments_change_nothing(server):
     codes, output = server.run("join", ONE_DAEMON, "refusals")
     assert codes == [0] * 3, output

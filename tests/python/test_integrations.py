@@ -371,6 +371,7 @@ def with_accelerate(folder, added):
     return {"diffusion": (logs, weights(model) - start)}
 
 
+@pytest.mark.thorough
 def test_accelerate(launch):
     compare(launch, with_accelerate)
 

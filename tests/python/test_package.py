@@ -49,6 +49,7 @@ def test_a_source_build_names_the_missing_packages(place, by_pip):
     assert set(named) <= set((TOP / "deploy" / "install-deps").read_text().split())
 
 
+@pytest.mark.thorough
 def test_an_editable_install_works(place):
     tools = TOP / ".cache/wheel-tools"
     build = TOP / "build/release"

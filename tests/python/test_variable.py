@@ -61,9 +61,10 @@ def compare(launch, cases, groups):
     return lines
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 @pytest.mark.oldest
-@pytest.mark.parametrize("groups", [1, pytest.param(2, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("groups", [1, 2])
 def test_a_trainer_evaluates_and_trains_as_with_one_process_for_each_group(launch, groups):
     def cases(folder):
         trainer = new_trainer(folder, per_device_train_batch_size=2, gradient_accumulation_steps=3)

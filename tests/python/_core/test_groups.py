@@ -76,12 +76,13 @@ def own_loop(cp_size):
         assert_same_gradients(m, reference)
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 @pytest.mark.parametrize(
     "nodes, cp_size",
     [
-        pytest.param(1, 1, marks=pytest.mark.thorough),
-        pytest.param(3, 2, marks=pytest.mark.thorough),
+        (1, 1),
+        (3, 2),
         (1, 4),
     ],
 )

@@ -211,5 +211,6 @@ def _sampling():
         model(image + 3e-3 * torch.randn(image.shape, generator=own)).sum().backward()
 
 
+@pytest.mark.thorough
 def test_a_difference_that_is_fed_back_is_an_error(ranks):
     ranks(_sampling, workers=3)

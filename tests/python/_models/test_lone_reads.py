@@ -198,6 +198,7 @@ def hidden_states():
         assert_close(model.norm, reference.norm)
 
 
+@pytest.mark.thorough
 def test_rank_0_logs_the_hidden_states_of_a_wrapper(ranks):
     ranks(hidden_states)
 

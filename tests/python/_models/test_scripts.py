@@ -210,6 +210,7 @@ def inside_ddp(folder):
         DistributedDataParallel(seqsync.torch.parallelize(tiny()), process_group=alone)(**batch)
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_ddp_owns_the_gradients_and_gets_each_ranks_loss(ranks, tmp_path):
     ranks(inside_ddp, tmp_path)

@@ -207,6 +207,7 @@ def planned_by_daemon(folder, compiles):
         assert min(explain(model).split_calls, 1) == split_calls
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("compiles", [False, True])
 def test_the_daemon_splits_only_unequal_calls(ranks, tmp_path, compiles):
     ranks(planned_by_daemon, tmp_path, compiles)

@@ -112,6 +112,7 @@ def largest_allocations(folder):
     return largest_allocation(step) / logits_bytes
 
 
+@pytest.mark.thorough
 def test_only_the_owner_computes_the_logits(ranks, tmp_path):
     owner, helper = ranks(largest_allocations, tmp_path)
     assert owner == 2

@@ -249,6 +249,7 @@ def later_obstacles(folder):
         train(wrapped)
 
 
+@pytest.mark.thorough
 def test_a_later_collective_or_reentrant_checkpoint_is_refused(ranks, tmp_path):
     ranks(later_obstacles, tmp_path)
 
@@ -331,5 +332,6 @@ def first_calls(folder):
         compare(model, reference, train)
 
 
+@pytest.mark.thorough
 def test_the_variable_leaves_training_as_under_ddp(ranks, tmp_path):
     ranks(first_calls, tmp_path, env={"SEQSYNC_VERIFY": "1"})

@@ -67,6 +67,7 @@ def wrappers():
         model(**text(1, 40, right=(0,)))
 
 
+@pytest.mark.thorough
 def test_wrappers_and_a_later_forward_get_the_global_batch(ranks):
     pytest.importorskip("peft")
     ranks(wrappers)

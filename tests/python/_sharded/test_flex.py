@@ -164,6 +164,7 @@ def _thorough(*values):
     return pytest.param(*values, marks=pytest.mark.thorough)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "sizes, shares",  # samples, heads and K/V heads; a share also has its queries in third place
     [

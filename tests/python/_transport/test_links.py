@@ -140,6 +140,7 @@ def on_a_host(host):
     return [line for _, line in results]
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_a_link_is_measured_once_and_gives_the_bits_of_the_set_speed(tmp_path_factory):
     shared = {"WORLD_SIZE": "2", "MASTER_ADDR": "10.77.0.1"}
@@ -226,6 +227,7 @@ def wire_formats():
     assert counts["bf16"] < 0.55 * counts["f32"] and counts["int8"] < 0.32 * counts["f32"]
 
 
+@pytest.mark.thorough
 def test_wire_formats_send_fewer_bytes_within_their_bounds(ranks):
     ranks(wire_formats, nodes=2)
 
