@@ -94,19 +94,13 @@ def _run_for_script(
     `args` has `allow_unused` for `torch.autograd.grad`.
     """
     run = functools.partial(engine, roots, grads, retains_graph, creates_graph)
-    models = watched.models()
-    if not _concerns_turns(models):
+    if not _concerns_turns(watched.models()):
         return run(inputs, *args, **kwargs)
 
     nodes = gradients.nodes_of(roots)
     leaves = gradients.leaves_of(nodes)
     calls = [call for node in nodes if (call := getattr(node, "call_in_turns", None))]
-    if compat.in_backward():  # a checkpoint has repeated a model, or only one of its layers
-        called = {call.model for call in calls}
-        models = [x for x in models if x.is_recomputed and (x in called or x.is_in_graph(nodes))]
-    for call in calls:  # a script may leave the backward pass to another thread
-        call.state.script_thread = call.model.script_thread = threading.get_ident()
-    models = [x for x in models if _is_trained_here(x, nodes, leaves)]
+    models = _models_of_pass(calls, nodes, leaves)
     del nodes
     due = [x for x in models if x.reducer.is_due]
     wish = Wish(kwargs["accumulate_grad"], None, creates_graph, retains_graph, set(), {})
@@ -160,6 +154,19 @@ def _postponing_hooks(models: list[WatchedModel]) -> contextlib.ExitStack:
         if isinstance(model.reducer, DdpReducer):
             model.reducer.may_overlap = False
     return stack
+
+
+def _models_of_pass(
+    calls: list[CallInTurns], nodes: set[Node], leaves: dict[Node, Tensor]
+) -> list[WatchedModel]:
+    """Returns the models that this backward pass may train."""
+    models = watched.models()
+    if compat.in_backward():  # a checkpoint has repeated a model, or only one of its layers
+        called = {call.model for call in calls}
+        models = [x for x in models if x.is_recomputed and (x in called or x.is_in_graph(nodes))]
+    for call in calls:  # a script may leave the backward pass to another thread
+        call.state.script_thread = call.model.script_thread = threading.get_ident()
+    return [x for x in models if _is_trained_here(x, nodes, leaves)]
 
 
 def _is_trained_here(model: WatchedModel, nodes: set[Node], leaves: dict[Node, Tensor]) -> bool:

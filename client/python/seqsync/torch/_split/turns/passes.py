@@ -192,10 +192,9 @@ class Passes:
             streams.set_states(device, random_states)
             value = self._call(inputs, len(arguments.data))
             random_states = streams.get_states(device)
-        drops_cache = hasattr(request.module, "config") and not _asks_for_cache(inputs)
         edits |= watch.edits()
         owner = None if derivatives else self.owner
-        replace_cache = self.replace_cache if drops_cache else None
+        replace_cache = self.replace_cache if _drops_cache(request.module, inputs) else None
         results = Results(self._group, value, edits, watch.written(), replace_cache, owner)
         del value
         for derivative in derivatives:
@@ -473,8 +472,10 @@ def _with_own_nodes(part: Packed) -> Packed:
     return part._replace(tensors=[x.clone() if x.requires_grad else x for x in part.tensors])
 
 
-def _asks_for_cache(inputs: Inputs) -> bool:
-    return bool(inputs.get("use_cache")) or inputs.get("past_key_values") is not None
+def _drops_cache(module: torch.nn.Module, inputs: Inputs) -> bool:
+    """Returns whether a model of transformers is called without a request for its KV cache."""
+    is_asked = inputs.get("use_cache") or inputs.get("past_key_values") is not None
+    return hasattr(module, "config") and not is_asked
 
 
 def _has_backward_hooks(module: torch.nn.Module) -> bool:
