@@ -4,6 +4,7 @@ import contextlib
 import copy
 import dataclasses
 import os
+import queue
 import random
 import types
 from unittest import mock
@@ -113,6 +114,20 @@ def steps_in_hooks(job):
         job.backward(error(model(job.batch()), 1), model)
 
 
+def average_at_the_end_of_the_pass(job):
+    model = job.wrap()
+
+    def average():
+        for p in model.parameters():
+            dist.all_reduce(p.grad)
+
+    queue_callback = torch.autograd.Variable._execution_engine.queue_callback
+    model.first.bias.register_hook(lambda grad: 2 * grad)
+    model.last.bias.register_hook(lambda _: queue_callback(average))
+    job.backward(error(model(job.batch()), 1), model)
+    job.optimizers[model].step()
+
+
 def gradients_in_one_buffer(job):
     model = job.wrap()
     weights = list(model.parameters())
@@ -167,7 +182,7 @@ def layers_in_a_dict(job):
 @needs_fsdp
 def test_wrappers_and_hooks(launch):
     alone = steps_in_hooks, gradients_in_one_buffer, never_averaged, wrapped_after_a_call
-    cases = [("none", loop) for loop in alone]
+    cases = [("none", loop) for loop in (*alone, average_at_the_end_of_the_pass)]
     cases += [("DDP", logging_hook), ("FSDP2", logging_hook), ("FSDP2", layers_in_a_dict)]
     launch(compare_all_lengths, cases)
 
@@ -223,6 +238,48 @@ def guidance_on_one_rank(job):
     if job.rank == 0:
         job.log.append(torch.autograd.grad(score, x)[0].norm().item())
     train(job, model)
+
+
+@expecting(whole=True, warning="may write to a Queue|an activation through a hook|repeats the call")
+def effects_that_a_turn_cannot_have(job):
+    train(job, job.wrap())
+    x = job.batch().requires_grad_()
+
+    features = queue.Queue()
+    teacher = frozen(job)
+    teacher.first.register_forward_hook(lambda *args: features.put(args[2].std().item()))
+    teacher(x.detach())
+    job.log += features.queue
+
+    taken = []
+    critic = frozen(job)
+    critic.first.register_forward_hook(lambda *args: taken.append(args[2]))
+    job.log.append(torch.autograd.grad(critic(x).std(), taken)[0].norm().item())
+
+    frozen(job)(x).std().backward(create_graph=True)
+    job.log.append(x.grad.norm().item())
+
+
+@expecting(whole=True, warning=f"short of memory|{ALONE}")
+def one_batch_is_too_long(job):
+    def run_out(module, args, y):
+        if y.shape[1] > 90:
+            raise torch.cuda.OutOfMemoryError("out of memory")
+
+    model = job.wrap()
+    job.nets[0].blocks[1].register_forward_hook(run_out)
+    train(job, model)
+    with contextlib.suppress(torch.cuda.OutOfMemoryError):
+        validate(job, model, tokens=40 + 60 * job.rank)
+    dist.barrier()
+    with splitting():
+        validate(job, model)
+
+
+@thorough
+def test_an_offered_call_keeps_its_effects_and_errors(launch):
+    cases = [("DDP", effects_that_a_turn_cannot_have), ("DDP", one_batch_is_too_long)]
+    launch(compare_all_lengths, cases)
 
 
 @thorough
@@ -310,6 +367,7 @@ def large_logits_on_one_rank(job):
             logits = job.nets[0](job.batch(2100))
             assert (type(logits) is torch.Tensor) != bool(os.environ.get("SEQSYNC_SPLIT"))
             job.log.append(logits.logsumexp(-1).mean().item())
+            assert type(logits[:, -1].clone()) is torch.Tensor  # so it keeps no copy of the head
     dist.barrier()
 
 
@@ -346,12 +404,13 @@ def collective_in_some_calls(job):
 def open_file_and_checkpoint(job):
     model = job.wrap(Reporting)
     with open(os.devnull, "w") as file:
-        options = False, types.SimpleNamespace(file=file)
+        writer = types.SimpleNamespace(file=file)
+        job.train(model, lambda x, _: error(model(x, writer=writer), 1), steps=1)
 
-        def loss_of(x, _):
-            return error(checkpoint(model, x.requires_grad_(), *options, use_reentrant=True), 1)
+    def loss_of(x, _):
+        return error(checkpoint(model, x.requires_grad_(), use_reentrant=True), 1)
 
-        job.train(model, loss_of, steps=2)
+    job.train(model, loss_of, steps=2)
 
 
 @thorough

@@ -165,11 +165,6 @@ class DdpReducer(Reducer):
         self.may_overlap = not outside
         self._stamps = stamps_of(self.weights())
 
-    def broadcasts_buffers(self) -> bool:
-        """Returns whether DDP's next call begins with a broadcast of its buffers."""
-        ddp: Any = self._ddp()
-        return bool(ddp.will_sync_module_buffers())
-
     def takes_over_arming(self, native: object) -> bool:
         """Returns whether the script arms this DDP's `native` reducer, and notes that."""
         if self._is_arming or getattr(self._ddp(), "reducer", None) is not native:

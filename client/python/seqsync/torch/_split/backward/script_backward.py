@@ -139,8 +139,9 @@ def _postpones_hooks(model: WatchedModel, calls: list[CallInTurns]) -> bool:
     own = [call for call in calls if call.model is model]
     if own:
         is_due = model.gathers or any(call.sums_on_owner for call in own)
-    else:  # other ranks may have had turns, and the hooks may be those that average
-        is_due = bool(model.hooked) and not (model.reducer.must_be_called or model.communicates)
+    else:  # another group may have had turns, and the hooks may be those that average
+        is_wrapped = model.reducer.must_be_called or model.communicates
+        is_due = bool(model.hooked) and model.has_several_groups and not is_wrapped
     if is_due:
         model.find_hooks()
     return is_due and bool(model.hooked)
@@ -148,9 +149,11 @@ def _postpones_hooks(model: WatchedModel, calls: list[CallInTurns]) -> bool:
 
 def _postponing_hooks(models: list[WatchedModel]) -> contextlib.ExitStack:
     stack = contextlib.ExitStack()
+    if unsharded := [each for x in models if not x.gathers for each in x.hooked]:
+        stack.enter_context(weight_hooks.postponed(unsharded))
     for model in models:
-        postponed = weight_hooks.postponed_in_fsdp if model.gathers else weight_hooks.postponed
-        stack.enter_context(postponed(model.hooked))
+        if model.gathers:
+            stack.enter_context(weight_hooks.postponed_in_fsdp(model.hooked))
         if isinstance(model.reducer, DdpReducer):
             model.reducer.may_overlap = False
     return stack
@@ -180,7 +183,7 @@ def _check(
     calls: list[CallInTurns], models: list[WatchedModel], inputs: Sequence[Any], wish: Wish
 ) -> None:
     """Raises if the turns cannot give what the script's pass asks for."""
-    if calls and wish.accumulates and wish.creates_graph:
+    if wish.accumulates and wish.creates_graph and not all(call.is_optional for call in calls):
         raise UnsupportedError(
             "a split call has no backward(create_graph=True); use torch.autograd.grad"
         )

@@ -13,6 +13,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor, nn
 
 from seqsync.torch._internals import compat
@@ -66,18 +67,35 @@ def muted(
 @contextlib.contextmanager
 def postponed(hooked: Sequence[HookedWeight]) -> Iterator[None]:
     """Surrounds the script's backward pass, and runs the hooks at its end."""
-    weights = [each.weight for each in reversed(hooked)]
+    weights = list({id(p): p for p, _ in hooked}.values())
     with ParkedGradients(weights) as earlier:
         with muted(hooked):
             yield
-        sums = [(p, p.grad) for p in reversed(weights)]
-        for p in weights:  # a hook may look at the gradients of other weights
-            p.grad = None
-        while sums:
-            p, grad = sums.pop()
-            earlier.restore(p)
-            if grad is not None:
-                p.backward(grad)
+        with torch.enable_grad():
+            apply = compat.raw_apply(_Delivery)
+            roots = [apply(p, earlier) for p in weights if p.grad is not None]
+        for p in weights:
+            if p.grad is None:
+                earlier.restore(p)
+            else:
+                p.grad = None
+        if roots:  # in one pass, since a hook may queue work for the end of that pass
+            torch.autograd.backward(roots)
+
+
+class _Delivery(torch.autograd.Function):
+    """Takes the present gradient of a weight, and passes it to that weight in a backward pass."""
+
+    @staticmethod
+    def forward(ctx: Any, p: Tensor, earlier: ParkedGradients) -> Tensor:
+        ctx.parts = p, p.grad, earlier
+        return p.new_zeros((), dtype=torch.float32)
+
+    @staticmethod
+    def backward(ctx: Any, *_: Tensor) -> tuple[Tensor, None]:
+        p, grad, earlier = vars(ctx).pop("parts")
+        earlier.restore(p)  # only now, so that the GPU never has two sets of gradients
+        return grad, None
 
 
 @contextlib.contextmanager

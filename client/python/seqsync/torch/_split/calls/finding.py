@@ -21,7 +21,7 @@ from seqsync.torch._models.arguments import by_name
 from seqsync.torch._models.module_tree import has_stack, is_stack
 from seqsync.torch._models.turns import wrappers
 from seqsync.torch._models.turns.adapter import process
-from seqsync.torch._models.wrap import Args, Kwargs
+from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._split import phases
 from seqsync.torch._split.calls import offers, parts, rule, watching
 from seqsync.torch._split.calls.watched import MARK, VariableState
@@ -32,6 +32,8 @@ _runs: list[VariableState] = []  # that of this process, once it has begun to lo
 
 def look_at(built: list[nn.Module], run: VariableState) -> None:
     """Prepares to find the models among the modules that the script has `built` lately."""
+    if not _runs:
+        _patches.framework_methods(nn.Module, dict.fromkeys(["eval", "requires_grad_"], _freeze))
     _runs[:] = [run]
     offers.are_possible()  # another rank may offer a call before this one makes any
     inner = {id(child) for module in built for child in module.children()}
@@ -42,6 +44,14 @@ def look_at(built: list[nn.Module], run: VariableState) -> None:
             if _may_be_model(module):
                 _candidates[module] = None
                 _patches.module_calls(type(module), _checked_call)
+
+
+@compat.never_begins_graph
+def _freeze(original: Method, *args: Any, **kwargs: Any) -> object:
+    """Wraps the methods that a script calls once it has built a teacher."""
+    if not torch.compiler.is_dynamo_compiling():
+        compat.outside_graphs(_runs[0].find_models)()
+    return original(*args, **kwargs)
 
 
 def ignore(model: nn.Module) -> None:

@@ -63,6 +63,12 @@ class ShownObstacles:
             return None
         return ObstacleError(memory.reason, memory.inside)
 
+    def forget_failure(self, module: nn.Module) -> None:
+        """Tries turns again, since the call has failed without them too."""
+        key = module, torch.is_grad_enabled()
+        if key in self._memories and self._memories[key].inside is Inside.NOTHING:
+            del self._memories[key]
+
     def note_call(self, module: nn.Module, has_met_obstacle: bool) -> None:
         """Counts a call that has run without turns."""
         if memory := self._memories.get((module, torch.is_grad_enabled())):

@@ -177,6 +177,14 @@ class _Offers:
                 return True
         return False
 
+    def has_been_long(self, name: str, is_long: bool) -> bool:
+        """Returns whether any rank has had a long call of a model with this `name`."""
+        try:
+            return bool(_store().add(f"long/{name}", int(is_long)))
+        except dist.DistError:
+            self._can_offer = False
+            return False
+
     def are_equal(self, value: int) -> bool:
         """Returns whether all ranks pass the same `value`. It follows an accepted offer of all."""
         size = dist.get_world_size()
@@ -237,6 +245,7 @@ _offers = _Offers()
 are_possible = _offers.are_possible
 note_start = _offers.note_start
 offer = _offers.offer
+has_been_long = _offers.has_been_long
 are_equal = _offers.are_equal
 atexit.register(_offers.stop)
 os.register_at_fork(after_in_child=_offers.after_fork)

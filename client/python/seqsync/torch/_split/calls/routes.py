@@ -30,7 +30,7 @@ from seqsync.torch._split import phases
 from seqsync.torch._split.calls import obstacles, offers, parts, rule
 from seqsync.torch._split.calls.beginning import begin
 from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
-from seqsync.torch._split.calls.watched import MARK, WatchedModel
+from seqsync.torch._split.calls.watched import MARK, WatchedModel, models
 from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import CallState, OfferTerms, Phase
 from seqsync.torch._split.short import fitting, head, tokens
@@ -163,6 +163,8 @@ class _Route:
             return (yield from self._run_whole())
         is_step = obstacles.is_redirected(self._module)
         if not (is_step or rule.is_worth_offering(model, self._module, self._inputs)):
+            if self._inputs.get("use_cache") and not self._step:
+                self._warn_if_long("it asks for a KV cache with use_cache=True")
             return (yield from self._run_whole())
         can_restart = model.can_restart()
         is_root = self._module is model.module
@@ -205,8 +207,10 @@ class _Route:
         """Returns whether a backward pass is likely, in which a whole call may not fit."""
         if not (self._has_gradients and (self._model.is_found or self._is_layer)):
             return compat.in_backward()
-        inputs = tensors_of(self._inputs).values()
-        return self._module.training or any(x.requires_grad for x in inputs)
+        if any(x.requires_grad for x in tensors_of(self._inputs).values()):
+            return True
+        is_first = not any(x.has_trained for x in models())
+        return self._module.training and (is_first or self._model.adapter is not None)
 
     def _fits_whole(self) -> bool:
         sizes = tokens.sizes_of(self._inputs, 0)
@@ -295,6 +299,8 @@ class _Route:
         raise ObstacleError(str(obstacle), obstacle.inside)
 
     def _begin_again(self, failure: failures.OtherBatchFailed) -> Wrapping:
+        if self._state.offer and self._model.can_restart():
+            return (yield from self._offer())
         try:
             return (yield from self._run_as_agreed())
         except Error as error:
@@ -331,7 +337,11 @@ class _Route:
         else:
             warn = self._warn if self._has_gradients else self._warn_if_long
             warn(reason)
-            result = yield from self._run_whole()
+            try:
+                result = yield from self._run_whole()
+            except Exception:
+                model.obstacles.forget_failure(self._module)
+                raise
         model.obstacles.note_call(self._module, self._state.obstacle is not None)
         return result
 

@@ -68,6 +68,9 @@ def is_inside_call() -> bool:
 
 
 def is_traced() -> bool:
+    """Returns whether the call is being recorded, for a compiler or as a CUDA graph."""
+    if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
+        return True
     return bool(torch.jit.is_tracing() or torch.compiler.is_compiling())  # type: ignore[attr-defined,no-untyped-call]
 
 
@@ -117,14 +120,19 @@ def is_worth_offering(model: WatchedModel | None, module: nn.Module, inputs: Inp
         return inputs.get("past_key_values") is None
     if not has_long_input(inputs) or _has_cache(inputs):
         return False
-    if model and (module in model.offered or module in model.changing or module in model.layers):
+    if model and module in (*model.offered, *model.changing, *model.layers):
         return True
+    tensors = tensors_of(inputs).values()
+    if any(x.is_meta for x in tensors):
+        return False
     needs_gradient = torch.is_grad_enabled() and (
-        is_trainable(module) or any(x.requires_grad for x in tensors_of(inputs).values())
+        is_trainable(module) or any(x.requires_grad for x in tensors)
     )
     if not has_stack(module) or (parts.is_part_of_frozen_model(module) and not needs_gradient):
         return False
-    return is_longer_than_prompt(inputs) or _gets_training_batches(module, needs_gradient)
+    if offers.has_been_long(type(module).__name__, is_longer_than_prompt(inputs)):
+        return True
+    return _gets_training_batches(module, needs_gradient)
 
 
 def _gets_training_batches(module: nn.Module, needs_gradient: bool) -> bool:

@@ -290,6 +290,7 @@ class WatchedModel:
         if not self.runtime.jobs.current.has_failed_on_all_ranks:
             return False
         failures.free_activations(error)
+        self.graph_version += 1
         self.runtime.revive()
         self.adapter.reads.expects_absence = True  # of the owner, at the next call
         return True

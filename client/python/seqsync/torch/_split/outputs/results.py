@@ -15,6 +15,7 @@ from torch import Tensor
 
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core.averaging.owners import full_shape
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.sending import contents, own_logits
 from seqsync.torch._models.sending.packing import pack
 from seqsync.torch._models.sending.snapshot import Edits
@@ -60,11 +61,7 @@ class Results:
             "an output of the model",
             keeps=lambda x: callable(x) or (replace_cache is not None and is_cache(x)),
         )
-        numbers = itertools.count()
-        references = [
-            replace_cache(next(numbers), x) if replace_cache and is_cache(x) else x
-            for x in packed.references
-        ]
+        references = _with_stand_ins(packed.references, replace_cache)
         self._packed = packed._replace(tensors=[], references=references)
         # For each tensor, the steps and the number of operands of its head, if it has one.
         self._heads: list[tuple[Sequence[Transform], int] | None] = []
@@ -91,7 +88,12 @@ class Results:
                 i: tap_of(group, x) for i, x in others if self._are_inner[i]
             }
         self._with_tap = set(self.taps)
+        self._inner_ids = {id(packed.tensors[i]) for i in self.taps}
         self.inner = InnerOutputs()  # among those that `unpack` has returned
+
+    def leaves_inner_tensor(self, value: object) -> bool:
+        """Returns whether an activation has left the call outside its return `value`."""
+        return not self._inner_ids.issubset(map(id, tensors_of([value]).values()))
 
     def unpack(self, tensors: Sequence[Tensor]) -> tuple[Any, Edits, dict[int, Tensor]]:
         """Returns the arguments of the constructor, with `tensors` in the place of its own."""
@@ -109,6 +111,14 @@ class Results:
         self.inner = InnerOutputs({i: x for i, x in inner if x.requires_grad}, self._with_tap)
         value, edits, written = self._packed.unpack(restored)
         return value, self._other_edits | edits, written
+
+
+def _with_stand_ins(
+    references: list[object], replace: Callable[[int, object], object] | None
+) -> list[object]:
+    """Returns `references` with a stand-in for each KV cache."""
+    numbers = itertools.count()
+    return [replace(next(numbers), x) if replace and is_cache(x) else x for x in references]
 
 
 def _parts_of_logits(x: Tensor) -> tuple[Sequence[Transform], Sequence[Tensor]]:

@@ -28,6 +28,8 @@ import concurrent.futures
 import dis
 import functools
 import heapq
+import io
+import queue
 import sys
 import threading
 import types
@@ -79,6 +81,7 @@ class Reach:
         self.data: dict[tuple[str, Any], Any] = {}  # the other values that can be sent, likewise
         self.with_objects: dict[tuple[str, Any], Any] = {}  # containers that are no data, likewise
         self.unsent: dict[str, Tensor] = {}  # the tensors that are too large to send, by path
+        self.outlet: str | None = None  # the class of a file or a queue, whose writes would last
         self.modules: list[nn.Module] = []
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
         self._machines: list[object] = []  # objects that move weights in the background
@@ -256,6 +259,7 @@ class Reach:
         if depth > _DEPTH_MAX or issubclass(kind, Tensor):
             return
         self._seen.add(id(x))
+        self.outlet = self.outlet or _name_of_outlet(x)
         if objects.is_function(x):
             self._add_function(path, x)
         elif issubclass(kind, contents.GENERATORS):
@@ -400,6 +404,14 @@ def _items(x: object) -> Iterable[tuple[int, Any]]:
     if isinstance(x, dict):
         return enumerate(list(dict.values(x)))
     return enumerate(list(x)) if isinstance(x, list | tuple | deque) else ()
+
+
+def _name_of_outlet(x: Any) -> str | None:
+    kind = type(x)
+    is_file = issubclass(kind, io.IOBase) and not x.closed and x.writable()
+    if is_file or issubclass(kind, queue.Queue | queue.SimpleQueue):
+        return kind.__name__
+    return kind.__name__ if "tensorboard" in str(kind.__module__) else None
 
 
 def _can_be_sent(x: Any) -> bool:

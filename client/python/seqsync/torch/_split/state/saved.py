@@ -96,16 +96,19 @@ class SavedState:
         """Copies the tensors that seem to be constant, in case a pass changes one of them."""
         if not (is_first_call or self._may_decode):
             return {}
-        floats = {path: x for path, x in self._constants.items() if _may_be_statistic(x)}
-        size = sum(x.nbytes for x in floats.values())
+        copied = {path: x for path, x in self._constants.items() if _may_be_statistic(x)}
+        size = sum(x.nbytes for x in copied.values())
         if self._may_decode and size > _COPIED_CONSTANT_BYTES:
             raise UnsupportedError(
                 f"the model keeps {size / 2**30:.1f} GiB of tensors beside its weights, which may "
                 "be a KV cache, and a turn would have to copy them"
             )
+        if self._may_decode:  # integers may be counts, such as those of a confusion matrix
+            if sum(x.nbytes for x in self._constants.values()) <= _COPIED_CONSTANT_BYTES:
+                copied = self._constants.copy()
         if is_first_call and sum(x.nbytes for x in self._weights.values()) <= _COPIED_WEIGHT_BYTES:
-            floats |= self._weights
-        return {path: x.detach().to("cpu", copy=True) for path, x in floats.items()}
+            copied |= self._weights
+        return {path: x.detach().to("cpu", copy=True) for path, x in copied.items()}
 
     def restore(self) -> None:
         """Undoes what a failed call outside a turn has done to the saved objects."""
@@ -390,7 +393,9 @@ def _is_name(key: object) -> bool:
 
 
 def _are_equal(x: Tensor, y: Tensor) -> bool:
-    return bool(x.isclose(y, rtol=0, atol=0, equal_nan=True).all())
+    if x.itemsize == 1:  # float8 lacks most operators
+        return x.view(torch.uint8).equal(y.view(torch.uint8))
+    return x.equal(y) or bool(((x == y) | (x.isnan() & y.isnan())).all())
 
 
 def _may_be_statistic(x: Tensor) -> bool:

@@ -129,6 +129,7 @@ class WeightsAtCall:
         self._writes: dict[str, int] = {}
         self._digests: dict[str, int] = {}  # before a line that may write
         self._copies: dict[str, Tensor] = {}  # likewise, in host memory, up to `_KEPT_BYTES`
+        self._addresses: dict[str, int] = {}  # of the weights that have such a copy
         self._uses: dict[tuple[str, str], Tensor | None] = {}  # what each line has got of it
 
     def keep_only(self, used: set[int]) -> set[int]:
@@ -171,6 +172,7 @@ class WeightsAtCall:
         room = _KEPT_BYTES - sum(x.nbytes for x in self._copies.values())
         if type(p) is nn.Parameter and p.nbytes <= room:
             self._copies[name] = p.detach().to("cpu", copy=True)
+            self._addresses[name] = p.data_ptr()
 
     @contextlib.contextmanager
     def restored(self, call_line: str) -> Iterator[None]:
@@ -185,8 +187,12 @@ class WeightsAtCall:
                         f"{call_line}, and a turn of that call still needs it; change it before "
                         "the call or after backward()"
                     )
-                stack.callback(data.copy_, data.to("cpu", copy=True))
-                data.copy_(earlier)
+                if data.data_ptr() == self._addresses[name]:
+                    stack.callback(data.copy_, data.to("cpu", copy=True))
+                    data.copy_(earlier)
+                else:  # After an assignment to `.data`, the graph's views keep the old values.
+                    stack.callback(setattr, self._weights[name], "data", data)
+                    self._weights[name].data = earlier.to(data.device)
             yield
 
     def _changed(self) -> dict[str, str]:

@@ -196,6 +196,7 @@ class Passes:
         owner = None if derivatives else self.owner
         replace_cache = self.replace_cache if _drops_cache(request.module, inputs) else None
         results = Results(self._group, value, edits, watch.written(), replace_cache, owner)
+        self._check_results(results, value)
         del value
         for derivative in derivatives:
             with request.state.installed(end):
@@ -218,6 +219,17 @@ class Passes:
             self._unlink_unused(leaves)
         tensors = [x.detach().requires_grad_(x.requires_grad) for x in tensors if self.is_own]
         return ForwardResult(results, tensors, end, random_states)
+
+    def _check_results(self, results: Results, value: object) -> None:
+        """Has an offered call run whole if a hook has taken an activation, as for Grad-CAM.
+
+        The script may want its gradient, which would stay inside the turn (inner_outputs.py).
+        """
+        request = self._request
+        is_first = self._first is None and self._state.rewind is not None
+        if is_first and request.is_unknown and not request.module.training:
+            if results.leaves_inner_tensor(value):
+                raise UnsupportedError("it hands the script an activation through a hook")
 
     def _note_unused_weights(self, log: OperandLog) -> None:
         """Stops watching the frozen weights that the pass has not used.

@@ -31,6 +31,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Between, EarlyGradients, Grads
 from seqsync.torch._split.backward.local_gradients import ParkedGradients
+from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
 from seqsync.torch._split.calls.watched import Meeting, WatchedModel
 from seqsync.torch._split.outputs import logits
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
@@ -92,7 +93,7 @@ class CallInTurns:
         self._lock = threading.RLock()  # another thread may release it; its waits have deadlines
         self._line = model.line
         self._is_alone = not plan.sizes  # its further passes need no other rank
-        self._is_optional = state.offer is not None and not model.communicates  # for those ranks
+        self.is_optional = state.offer is not None and not model.communicates  # for those ranks
         self._follow(plan)
         self._unstarted = self._turns.copy()
         self._due: list[Passes] = []  # for a backward pass, the next one last
@@ -175,7 +176,7 @@ class CallInTurns:
             value, is_differentiable = self._run()
         if not self._request.has_gradients:
             return value
-        if self._is_optional:
+        if self.is_optional:
             self.state.move_to(Phase.RELEASED)
             return value
         self._early.before_return()
@@ -187,16 +188,12 @@ class CallInTurns:
         return value
 
     def _run(self) -> tuple[Any, bool]:
-        if self.state.offer and self.state.rewind:
-            with self._computing():
-                if self.state.offer.is_checkpointed:  # whose function a turn must not be inside
-                    self._on_worker(self._run_offered)
-                else:
-                    self._run_offered()
-            self.state.rewind = None
-            return self._give_to_script()
+        offer = self.state.offer if self.state.rewind else None
         with self._computing():
-            errors = self._start()
+            if offer and offer.is_checkpointed:  # whose function a turn must not be inside
+                errors = self._on_worker(self._run_offered)
+            else:
+                errors = self._run_offered() if offer else self._start()
         self.state.rewind = None
         if errors:
             self._raise_on_owners(errors)
@@ -204,27 +201,36 @@ class CallInTurns:
             while self._is_relayed and not self._due[-1].is_own and self._vote():
                 self._on_worker(self._serve, [], None, False)
                 self._advance()
-            if not self._request.has_gradients:
+            if self._due and not self._request.has_gradients:
                 self._due.pop().drop_graph()
         return self._give_to_script()
 
-    def _run_offered(self) -> None:
-        """Runs and checks all forward passes. If one fails, the call can still run whole."""
+    def _run_offered(self) -> dict[int, OutOfMemoryError]:
+        """Runs `_start` and all checks, while a failure can still let the call run whole."""
         runtime = self._request.runtime
         with torch.set_grad_enabled(self._request.has_gradients):
-            self._finish_forward_passes()
+            if errors := self._start():
+                return errors
         if self._request.has_gradients:
             self._due[-1].check()
         else:
             self._due.pop().drop_graph()
-        assert self.state.offer
-        if self.state.offer.is_checkpointed and runtime.dropout.has_other_masks:
-            raise UnsupportedError(
-                "the checkpoint around it would repeat its dropout with other masks; checkpoint "
-                "its layers"
-            )
+        self._check_masks()
         runtime.jobs.commit()  # the step of a call without a backward pass would time out
         runtime.group.numbers(0)  # no rank goes on while another may still fail
+        return {}
+
+    def _check_masks(self) -> None:
+        """Raises if the script may repeat the call, as for a checkpoint, and get other masks."""
+        request = self._request
+        assert self.state.offer
+        may_be_first_run = request.is_unknown and not request.has_gradients
+        may_repeat = self.state.offer.is_checkpointed or may_be_first_run
+        if may_repeat and request.module.training and request.runtime.dropout.has_other_masks:
+            raise UnsupportedError(
+                "its dropout would get other masks if the script repeated the call, as a "
+                "checkpoint does; checkpoint its layers, or call it in eval mode"
+            )
 
     def _advance(self) -> None:
         """Runs the next forward pass. A replay takes them backwards, to keep the first graph."""
@@ -298,7 +304,8 @@ class CallInTurns:
             is_started = self._is_relayed and not errors
         if errors and self._due:
             self._on_worker(self._due.pop().drop_graph)
-        if errors and self.model.communicates and self.model.has_several_groups:
+        are_in_step = self.model.communicates and self._request.has_gradients
+        if errors and are_in_step and self.model.has_several_groups:
             if self._is_relayed:  # the other groups wait for this one's gradients
                 self._vote(releases=True)
             self.model.retry = failures.Retry(self.plan, self._number)
@@ -310,6 +317,8 @@ class CallInTurns:
         self._outcome = None
         self.state.move_to(Phase.NEW)
         try:
+            if rank in errors and self._request.is_unknown and self.model.can_restart():
+                raise ObstacleError("its turn was short of memory", Inside.NOTHING)
             if rank in errors:
                 raise errors[rank]
             raise failures.OtherBatchFailed(*errors.popitem()[1].args)
@@ -383,6 +392,8 @@ class CallInTurns:
         grads = [None if grad is None else logits.computed(grad) for grad in grads]
         if not wish.accumulates:
             return self._differentiate(grads, wish)
+        if wish.creates_graph:
+            return self._accumulate_with_graph(grads, wish)
         if self.state.offer is None:
             self.model.holds.end()
         elif self.state.offer.kind:
@@ -394,7 +405,7 @@ class CallInTurns:
             grads = [None if grad is None else grad * scale for grad in grads]
         only = None if wish.weights is None else list(wish.weights)
         with self._resumed():
-            if self._is_optional:
+            if self.is_optional:
                 self._on_worker(self._serve_if_all_come, grads, only)
             else:
                 self._on_worker(self._serve_all, grads, only, not wish.unfinished)
@@ -453,7 +464,7 @@ class CallInTurns:
             for p in weights:
                 p.grad = None
         self._own_streams = own_streams
-        self.model.obstacles.add(self._request.module, obstacle, is_lasting=True)
+        self.model.obstacles.add(self._request.module, obstacle, is_lasting=False)
         return str(obstacle)
 
     def _serve(self, grads: Grads, only: list[int] | None, is_last: bool) -> None:
@@ -479,6 +490,18 @@ class CallInTurns:
         turn.drop_graph(runs_backward=True)
         heap.trim(self._request.device)
 
+    def _accumulate_with_graph(self, grads: Grads, wish: Wish) -> Grads:
+        """Serves `backward(create_graph=True)`, which only an offered call can do."""
+        weights = wish.weights
+        if weights is None:
+            weights = {i: p for i, p in enumerate(self.model.weights()) if p.requires_grad}
+        wish = wish._replace(weights=weights, found={})
+        input_grads = self._differentiate(grads, wish)
+        for p in weights.values():
+            if (grad := wish.found.get(id(p))) is not None:
+                p.grad = grad if p.grad is None else p.grad + grad
+        return input_grads
+
     def _differentiate(self, grads: Grads, wish: Wish) -> Grads:
         """Returns gradients as the result of a further call, which may itself be differentiated."""
         holding.release("torch.autograd.grad")
@@ -486,7 +509,7 @@ class CallInTurns:
         inputs = len(self._request.differentiable)
         derivative = Derivative(grads, list(weights), inputs, wish.creates_graph)
         request = self._request.with_derivative(derivative)
-        if self._is_optional:  # split attention has no second derivative
+        if self.is_optional:  # split attention has no second derivative
             self.model.warn_of_whole(f"torch.autograd.grad repeats the call at {self._line} whole")
             plan, number = plan_for_one_rank(request), self._number
         else:

@@ -128,6 +128,8 @@ class Request:
         self.unused -= {id(p) for p, _ in self._trainable}
         # Nothing is known of the purpose of such a call, so it gets the strictest checks.
         self.is_unknown = offer is not None and not offer.is_in_trainer
+        if self.is_unknown and reach.outlet:
+            raise UnsupportedError(f"it may write to a {reach.outlet}, once in each turn")
         self.state = SavedState(reach, changing, self.is_unknown and not self.has_gradients)
         # Ranks may validate different weights, as before DDP has given them those of rank 0.
         lends_all = not self.has_gradients

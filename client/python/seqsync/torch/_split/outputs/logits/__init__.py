@@ -23,6 +23,7 @@ from seqsync.torch._sharded.logits.head_chunks import Transform
 from seqsync.torch._sharded.tensor import Uncomputed
 from seqsync.torch._split.outputs.logits import reductions, rules
 from seqsync.torch._split.outputs.logits.tensor import (
+    LARGE_BYTES,
     TermTensor,
     as_plain,
     gradients_of,
@@ -35,6 +36,7 @@ _READ_MEMORY = """__repr__ __format__ __reduce_ex__ __deepcopy__ __array__ __dlp
     __cuda_array_interface__ data_ptr const_data_ptr untyped_storage storage is_shared
     share_memory_ apply_ map_ as_subclass""".split()
 _CHANGE_HISTORY = "requires_grad_ detach_ requires_grad=".split()
+_SMALL_EXTRACT = 8  # so many of them have no more elements than the head's weight
 _RUN_BACKWARD = Tensor.backward, torch.autograd.backward, torch.autograd.grad
 # Fabric's hook only checks who has started the backward pass, and does not read the gradient.
 _FABRIC = "lightning.fabric.wrappers", "lightning_fabric.wrappers"
@@ -169,7 +171,21 @@ class OwnLogits(TermTensor, Uncomputed):
             result = rules.apply(func, args, kwargs)
             if result is NotImplemented and torch.is_inference_mode_enabled():
                 result = func.decompose(*args, **kwargs)  # which autograd does otherwise
+            if isinstance(result, OwnLogits) and _is_small_extract(result):
+                return result.stored("a copy")
             return _run_whole(func, args, kwargs) if result is NotImplemented else result
+
+
+def _is_small_extract(x: OwnLogits) -> bool:
+    """Returns whether `x` is far smaller than the copy of the head that it would keep alive.
+
+    A validation may collect the last logits of each batch.
+    """
+    is_view = x.memory.term is not x.term
+    if is_view or torch.is_grad_enabled() or x.nbytes >= LARGE_BYTES:
+        return False
+    weights = (head.operands[1].read() for head in heads_of([x.term]))
+    return any(_SMALL_EXTRACT * x.numel() <= weight.numel() for weight in weights)
 
 
 def _name_of(func: Any) -> str:
