@@ -29,7 +29,7 @@ class SplitRun:
     def __init__(self, value: str, on_use: Callable[[], None]) -> None:
         self._value = value
         self._on_use = on_use
-        self._has_started = False
+        self.has_started = False
         self._reported: set[str] = set()
         self._is_explained = False  # the log says what is split, or why nothing is
         self._why_whole: str | None = None  # the first training call that was not split
@@ -72,7 +72,7 @@ class SplitRun:
     def start(self) -> dict[str, Any]:
         """Returns the options for memory, before a model's first turn. Collective."""
         self._on_use()
-        self._has_started = True
+        self.has_started = True
         if accelerator := self._accelerator and self._accelerator():
             _check_no_other_parallelism(accelerator)
         return _option_variables.memory_options()
@@ -97,7 +97,7 @@ class SplitRun:
 
     def after_error(self, error: BaseException) -> None:
         """Likewise if the script has run out of memory before that step."""
-        if "out of memory" in str(error) and not self._has_started:
+        if "out of memory" in str(error) and not self.has_started:
             self._explain("so far")
 
     def _explain(self, when: str) -> None:

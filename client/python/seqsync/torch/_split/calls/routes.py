@@ -30,7 +30,7 @@ from seqsync.torch._split import phases
 from seqsync.torch._split.calls import obstacles, offers, parts, rule
 from seqsync.torch._split.calls.beginning import begin
 from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
-from seqsync.torch._split.calls.watched import MARK, WatchedModel, models
+from seqsync.torch._split.calls.watched import MARK, WatchedModel
 from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import CallState, OfferTerms, Phase
 from seqsync.torch._split.short import fitting, head, tokens
@@ -209,7 +209,7 @@ class _Route:
             return compat.in_backward()
         if any(x.requires_grad for x in tensors_of(self._inputs).values()):
             return True
-        is_first = not any(x.has_trained for x in models())
+        is_first = not self._model.run.has_started
         return self._module.training and (is_first or self._model.adapter is not None)
 
     def _fits_whole(self) -> bool:

@@ -50,6 +50,8 @@ _serial_numbers = itertools.count()
 class VariableState(Protocol):
     """Gives a model the settings of SEQSYNC_SPLIT, and takes its reports."""
 
+    has_started: bool  # some model has begun to take turns
+
     def size(self) -> int:
         """Returns the number of ranks in a group."""
 
@@ -226,7 +228,8 @@ class WatchedModel:
         self.planned_calls += 1
         self.has_trained |= torch.is_grad_enabled() and is_trainable(module)
         self.adapter.record.add_batches(len(plan.owners), len(plan.whole))
-        self.run.note_split(type(module).__name__, self.runtime.group.size)
+        name = "single layers" if module in self.layers else type(module).__name__
+        self.run.note_split(name, self.runtime.group.size)
 
     def warn_of_whole(self, reason: str) -> None:
         """Warns once for each cause. Details, such as the rank that was missing, follow a colon."""
