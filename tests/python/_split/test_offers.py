@@ -212,8 +212,8 @@ def failure_before_a_backward_pass(job):
     def loss_of(x, _):
         with splitting():
             y = model(x)
-        with torch.no_grad(), mock.patch.object(job.nets[0], "fails_in", "forward"):
-            target = job.nets[0](x.flip(1))
+        with torch.no_grad(), mock.patch.object(job.nets[-1], "fails_in", "forward"):
+            target = job.nets[-1](x.flip(1))
         return error(y, target)
 
     job.train(model, loss_of, steps=2)

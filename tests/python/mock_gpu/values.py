@@ -79,9 +79,62 @@ def cudnn_batch_norm_backward(input, grad_output, weight, epsilon, results, has_
         _fill(results, backward(*operands, *saved, True, epsilon, [True] * 3))
 
 
+def _channels_last(x):
+    return x.double().movedim(1, -1)
+
+
+def batch_norm_stats(input, eps, results, has_values, **_):
+    if has_values:
+        variance, mean = torch.var_mean(_channels_last(input).flatten(0, -2), 0, correction=0)
+        _fill(results, (mean, torch.rsqrt(variance + eps)))
+
+
+def batch_norm_gather_stats_with_counts(mean, invstd, counts, eps, results, has_values, **others):
+    if not has_values:
+        return
+    total = counts.double().sum()
+    shares = counts.double() / total
+    joint_mean = shares @ mean.double()
+    variance = shares @ (invstd.double() ** -2 - eps + (mean - joint_mean).square())
+    _fill(results, (joint_mean, torch.rsqrt(variance + eps)))
+    latest = {"running_mean": joint_mean, "running_var": variance * total / (total - 1)}
+    for name, value in latest.items():
+        if (running := others[name]) is not None:
+            running.lerp_(value.to(running), others["momentum"])
+
+
+def batch_norm_elemt(input, weight, bias, mean, invstd, results, has_values, **_):
+    if has_values:
+        scaled = (_channels_last(input) - mean) * invstd * (1 if weight is None else weight)
+        results[0].movedim(1, -1).copy_(scaled + (0 if bias is None else bias))
+
+
+def batch_norm_backward_reduce(grad_out, input, mean, invstd, results, has_values, **_):
+    if has_values:
+        grad, x = (_channels_last(each).flatten(0, -2) for each in (grad_out, input))
+        products = (grad * (x - mean)).sum(0)
+        _fill(results, (grad.sum(0), products, products * invstd, grad.sum(0)))
+
+
+def batch_norm_backward_elemt(grad_out, input, mean, invstd, weight, results, has_values, **others):
+    if has_values:
+        along_input = (_channels_last(input) - mean) * invstd.square() * others["sum_dy_xmu"]
+        grad = _channels_last(grad_out) - (others["sum_dy"] + along_input) / others["count"].sum()
+        results[0].movedim(1, -1).copy_(grad * invstd * (1 if weight is None else weight))
+
+
+_SYNC_BATCH_NORM = (
+    batch_norm_stats,
+    batch_norm_gather_stats_with_counts,
+    batch_norm_elemt,
+    batch_norm_backward_reduce,
+    batch_norm_backward_elemt,
+)
+
+
 def _fill(results, values):
     for result, value in zip(results, values, strict=False):  # cuDNN adds a workspace
-        if result.numel():
+        if result is not None and result.numel():
             result.copy_(value)
 
 
@@ -192,7 +245,7 @@ def install():
     _libraries.extend([own, aten])
     norms = _fused_rms_norm, _fused_rms_norm_backward, cudnn_batch_norm, cudnn_batch_norm_backward
     others = native_dropout, _grouped_mm, log_sigmoid_backward, histc
-    for function in (*others, *norms, *attention.OPERATORS):
+    for function in (*others, *norms, *_SYNC_BATCH_NORM, *attention.OPERATORS):
         _register(own, function)
     _register_mixed_products(aten)
     aten.impl("histc", _histc_with_range, "BackendSelect", with_keyset=True)
