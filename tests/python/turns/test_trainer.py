@@ -228,14 +228,13 @@ def _with_teacher_in_a_closure(folder):
 
     arguments = transformers.TrainingArguments(folder, **SGD)
     rows = [{"input_ids": x} for x in torch.randint(3, 90, (6, 70))]
-    with pytest.warns(seqsync.SeqsyncWarning, match="at first, since it is no attribute") as caught:
-        Distilling(tiny(), arguments, padded, rows).train()
-    assert sum(x.category is seqsync.SeqsyncWarning for x in caught) == 1
-    assert seqsync.torch.explain(teacher).split_calls > 0
+    trainer = Distilling(tiny(), arguments, padded, rows)
+    trainer.train()
+    assert seqsync.torch.explain(teacher).batches == seqsync.torch.explain(trainer.model).batches
 
 
 @pytest.mark.thorough
-def test_a_teacher_that_the_trainer_does_not_have_gets_one_warning(launch, tmp_path):
+def test_a_teacher_that_the_trainer_does_not_have_is_split(launch, tmp_path):
     importlib.import_module("transformers.trainer")
     launch(_with_teacher_in_a_closure, tmp_path)
 
