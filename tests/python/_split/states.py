@@ -211,17 +211,16 @@ def unusual_arguments(job):
     job.log.append(torch.rand((), generator=generator).item())
 
 
-@expecting(whole=True, warning="cannot be copied between ranks")
 def argument_cannot_be_sent(job):
+    """The layers take the turns."""
+
     class Locking(Net):
         def forward(self, x, lock):
             return super().forward(x)
 
     model = job.wrap(Locking)
-    job.train(
-        model,
-        lambda x, step: error(model(x, threading.Lock() if step + job.rank == 1 else None), x),
-    )
+    own = threading.Lock() if job.rank == 0 else (x for x in "a generator")
+    job.train(model, lambda x, step: error(model(x, own if step + job.rank == 1 else None), x))
 
 
 def generators_of_the_model(job):

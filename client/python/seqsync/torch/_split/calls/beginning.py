@@ -244,8 +244,10 @@ def _are_worth_turns(model: WatchedModel, summaries: Sequence[_Summary]) -> bool
     if not any(x.size for x in summaries):
         return False
     if len({x.kind for x in summaries}) > 1:
-        reason = "the ranks call different modules, or differ in autocast"
-        raise ObstacleError(reason, Inside.BACKBONES)
+        raise ObstacleError(
+            "the ranks call different modules, or differ in autocast or in an argument that cannot "
+            "be copied between ranks"
+        )
     return True
 
 

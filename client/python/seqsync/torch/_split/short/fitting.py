@@ -63,5 +63,5 @@ def _can_defer(model: WatchedModel, module: nn.Module, limits: Limits) -> bool:
 def _is_negligible(module: nn.Module, limits: Limits, tokens: float) -> bool:
     """Returns True for a call such as that of a text encoder beside a denoiser."""
     others = (x for model in watched.models() for x in model.training_limits(without=module))
-    largest = max((x.largest_activations() for x in others), default=0)
+    largest = max((x.largest_activations() for x in others if x.trains_beside(limits)), default=0)
     return limits.activations(tokens) <= _NEGLIGIBLE * largest

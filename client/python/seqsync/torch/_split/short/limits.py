@@ -6,6 +6,7 @@ A resumed run begins again without any share, and so needs no more memory than t
 
 from __future__ import annotations
 
+import itertools
 from typing import NamedTuple
 
 import torch
@@ -22,6 +23,8 @@ _LOGIT_BYTES = 14  # for a token and a class: the logit, the log-softmax and two
 _MASK_BYTES = 3  # for a pair of tokens: a flag, and the bias that PyTorch makes of it
 _SCORE_BYTES = 12  # for a pair and a head: the score, its softmax and a gradient
 _POSITIONS = 8  # later calls before one backward pass count as the last of these
+
+_events = itertools.count(1)  # orders the first calls and the turns of all modules
 
 
 class Fit(NamedTuple):
@@ -46,9 +49,12 @@ class Limits:
         self._head: tuple[int, int] | None = None  # the classes and the width of deferred logits
         self._pair_cost = 0.0  # the memory of a pair of tokens, over that of a token
         self._is_compiled = False
+        self._first_call = next(_events)
+        self._latest_turn = 0
 
     def add(self, sizes: Sizes, call: SplitCall, position: int, may_skip_padding: bool) -> None:
         """Notes the tokens and the memory of a split `call`, whose inputs had these `sizes`."""
+        self._latest_turn = next(_events)
         attended = max(call.attended_tokens, default=0)
         self._counts.add(sizes, call.first_tokens, call.attended_tokens, call.group.size)
         tokens = attended if may_skip_padding else max(attended, call.first_tokens)
@@ -64,6 +70,10 @@ class Limits:
     @property
     def has_turns(self) -> bool:
         return any(self._shares)
+
+    def trains_beside(self, other: Limits) -> bool:
+        """Returns whether this module has had a turn since the first call of the `other`."""
+        return self._latest_turn > other._first_call
 
     def activations(self, tokens: float) -> float:
         """Returns a number that is roughly proportional to the memory of so many tokens."""

@@ -407,6 +407,8 @@ def _items(x: object) -> Iterable[tuple[int, Any]]:
 
 
 def _name_of_outlet(x: Any) -> str | None:
+    if id(x) in map(id, (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)):
+        return None  # a call that prints takes turns too
     kind = type(x)
     is_file = issubclass(kind, io.IOBase) and not x.closed and x.writable()
     if is_file or issubclass(kind, queue.Queue | queue.SimpleQueue):
