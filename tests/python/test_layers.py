@@ -16,7 +16,7 @@ SOURCES = {
 }
 SESSION = "_session _launching.launch _launching.progress _waits"
 LAYERS = "torch._plan torch._transport torch._kernels torch._core"
-EVERYWHERE = "torch._internals.compat", "torch._internals.private_names"
+EVERYWHERE = "torch._internals.compat", "torch._internals.fsdp1", "torch._internals.private_names"
 # What a module may import of the package besides `errors`, `_patches`, `EVERYWHERE` and its own
 # folder. The first match counts.
 IMPORTS = {
@@ -38,7 +38,8 @@ IMPORTS = {
     "torch._models.parallelize": "integrations.accelerate integrations.trainer torch._plan "
     "torch._core",
     "torch._split": "_waits torch._core torch._sharded torch._transport.group "
-    "torch._transport.memory torch._transport.parts torch._models torch._internals.profiling",
+    "torch._transport.memory torch._transport.parts torch._models torch._internals.profiling "
+    "torch._internals.fsdp1_state",
     "torch._models": "torch._internals.dynamo torch._plan torch._core torch._sharded "
     "torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
@@ -47,7 +48,7 @@ IMPORTS = {
 }
 USE_PRIVATE_TORCH = [
     f"torch._internals.{name}"
-    for name in ("compat", "dynamo", "dynamo_loops", "dynamo_nodes", "symbolic")
+    for name in "compat dynamo dynamo_loops dynamo_nodes fsdp1 fsdp1_state symbolic".split()
 ]
 FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
@@ -56,7 +57,7 @@ FOREIGN = {
     "torch._split.short.limits": "_attn_implementation",
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
     "_BaseDataLoaderIter _global_forward_pre_hooks _join_config _post_forward "
-    "_TorchCompileInductorWrapper "
+    "_TorchCompileInductorWrapper _root_pre_forward "
     "_engine_run_backward _has_any_global_hook _gradient_checkpointing_func",
     "torch._models.adapter": "_cp_plan",
     "torch._models.compiled_layers": "_z3_leaf",

@@ -744,6 +744,17 @@ def framework_methods(cls: type | ModuleType, wrappers: Mapping[str, Function]) 
         setattr(cls, name, _around(getattr(cls, name), wrapper))
 
 
+def fsdp1_gathers(
+    before_forward: Callable[[], None], summon: Function, uncompiled: Function
+) -> None:
+    """Gives notice before FSDP1 gathers weights. No hook sees `forward` or `summon_full_params`."""
+    package = "torch.distributed.fsdp"
+    wrapper: Any = sys.modules[f"{package}.fully_sharded_data_parallel"]
+    wrapper._root_pre_forward = uncompiled(_after(before_forward, wrapper._root_pre_forward))
+    for name in "_state_dict_utils", "_unshard_param_utils":
+        framework_methods(sys.modules[f"{package}.{name}"], {"_unshard_fsdp_state_params": summon})
+
+
 def collectives_and_save(modules: Iterable[ModuleType], wrappers: Mapping[int, Function]) -> None:
     """Replaces functions, given by their `id`, wherever `modules` have imported them.
 

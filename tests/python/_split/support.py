@@ -14,6 +14,7 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from gpu.support import fully_shard
 from torch import nn
+from torch.distributed import fsdp
 from torch.distributed._composable.replicate import replicate
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
@@ -81,6 +82,7 @@ class Job:
         self.rank = dist.get_rank()
         self.log = []
         self.nets = []  # without wrappers
+        self.roots = {}  # the outermost wrapper of each net that FSDP1 has
         self.optimizers = {}
         self._first_weights = []
         self._data = torch.Generator().manual_seed(self.rank)
@@ -102,6 +104,8 @@ class Job:
             mesh = dist.device_mesh.init_device_mesh(self.device.type, (dist.get_world_size(),))
             for module in (*getattr(net, "blocks", ()), net):
                 fully_shard(module, mesh=mesh)
+        elif wrapper.startswith("FSDP1"):
+            model = self.roots[net] = in_fsdp1(net, self.device, wrapper.split()[1:], **options)
         optimizer = torch.optim.SGD([p for p in net.parameters() if p.requires_grad], lr=0.1)
         if wrapper == "DDP":
             model = DistributedDataParallel(net, **options)
@@ -136,7 +140,7 @@ class Job:
 
     def watch(self, net):
         self.nets.append(net)
-        self._first_weights.append(weights_of(net))
+        self._first_weights.append(weights_of(self.roots.get(net, net)))
         torch.manual_seed(100 + self.rank)
         random.seed(self.rank)
         np.random.seed(self.rank)
@@ -164,7 +168,8 @@ class Job:
             return self._framework.no_backward_sync(model, is_on)
         if self.wrapper == "accelerate":
             return self._framework.accumulate(model)
-        return model.no_sync() if is_on and self.wrapper == "DDP" else contextlib.nullcontext()
+        has_method = self.wrapper.startswith(("DDP", "FSDP1"))
+        return model.no_sync() if is_on and has_method else contextlib.nullcontext()
 
     def train(self, model, loss_of, others=(), steps=3):
         for step in range(steps):
@@ -181,7 +186,23 @@ class Job:
 
     def change_of_weights(self):
         pairs = zip(self.nets, self._first_weights, strict=True)
-        return torch.cat([weights_of(net) - first for net, first in pairs])
+        return torch.cat([weights_of(self.roots.get(net, net)) - first for net, first in pairs])
+
+
+def in_fsdp1(net, device, words, **options):
+    """`words` follow "FSDP1" in the name of the wrapper, as in "FSDP1 original SHARD_GRAD_OP"."""
+    units = set(getattr(net, "blocks", ()))
+    if "leaves" in words:  # as a policy by size wraps them
+        units |= {x for x in net.modules() if isinstance(x, nn.Linear | nn.Embedding)}
+    usual = {
+        "auto_wrap_policy": fsdp.wrap.CustomPolicy(lambda x: x in units and "root" not in words),
+        "sharding_strategy": fsdp.ShardingStrategy[next(filter(str.isupper, words), "FULL_SHARD")],
+        "use_orig_params": "original" in words,
+        "forward_prefetch": "prefetch" in words,
+    }
+    if "mixed" in words:  # float64 takes the same paths as bfloat16, and its rounding hides nothing
+        usual["mixed_precision"] = fsdp.MixedPrecision(torch.float64, cast_forward_inputs=True)
+    return fsdp.FullyShardedDataParallel(net, device_id=device, **usual | options)
 
 
 def _engine(net, optimizer, wrapper, accumulation, options):
@@ -203,6 +224,8 @@ def weights_of(net):
         import deepspeed
 
         gathering = deepspeed.zero.GatheredParameters(list(net.parameters()))
+    if isinstance(net, fsdp.FullyShardedDataParallel):
+        gathering = net.summon_full_params(net, writeback=False)
     with gathering:
         whole = [p.full_tensor() if hasattr(p, "full_tensor") else p for p in net.parameters()]
         return torch.cat([x.detach().float().flatten().cpu() for x in (*whole, *net.buffers())])

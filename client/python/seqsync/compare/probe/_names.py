@@ -63,7 +63,8 @@ def _names_in_process() -> dict[int, str]:
 def _weights_in(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
     for name, weight in nn.Module.named_parameters(model):
         if weight.requires_grad:
-            yield name.removeprefix("module."), weight  # as DDP and DeepSpeed call their model
+            plain = name.replace("_fsdp_wrapped_module.", "")
+            yield plain.removeprefix("module."), weight  # as DDP and DeepSpeed call their model
 
 
 def _pieces_of(flat: Tensor, engine: Any) -> Iterator[_Piece]:

@@ -1,7 +1,7 @@
 """Follows the optimizer steps of this rank, and stops it after the last requested one.
 
 It sees only what every training script does: it takes batches from a data loader, calls `backward`,
-and steps an optimizer of PyTorch. Under FSDP2 and ZeRO, that optimizer has this rank's shards,
+and steps an optimizer of PyTorch. Under FSDP and ZeRO, that optimizer has this rank's shards,
 which are the same in all runs.
 """
 
@@ -89,6 +89,9 @@ class StepRecorder:
         _patches.after_import("accelerate.optimizer", self._watch_optimizers_of_accelerate)
         _patches.after_import("accelerate.data_loader", self._watch_loaders_of_accelerate)
         _patches.after_import("deepspeed.runtime.engine", self._watch_deepspeed)
+        _patches.after_import(
+            "torch.distributed.fsdp.fully_sharded_data_parallel", self._watch_fsdp1
+        )
 
     def _clock(self) -> float:
         """Stands still while the probe works."""
@@ -183,6 +186,15 @@ class StepRecorder:
         norm = original(*args, **kwargs)
         self._norms += _uncompiled(_finite)(norm)
         return norm
+
+    def _watch_fsdp1(self, module: ModuleType) -> None:
+        def clip(original: Function, *args: Any, **kwargs: Any) -> object:
+            with _patches.patched(self, "_norms", []):  # with NO_SHARD, it calls PyTorch's function
+                norm = original(*args, **kwargs)
+            self._norms += _uncompiled(_finite)(norm)
+            return norm
+
+        _patches.framework_methods(module.FullyShardedDataParallel, {"clip_grad_norm_": clip})
 
     def _watch_deepspeed(self, module: ModuleType) -> None:
         _patches.framework_methods(module.DeepSpeedEngine, {"step": self._step_of_deepspeed})

@@ -18,7 +18,7 @@ Method = Callable[..., Any]
 
 
 class _Thread(threading.local):
-    is_preparing = False  # accelerate or Fabric is, and may still wrap or copy the model
+    is_preparing = False  # accelerate, Fabric or FSDP1 is, and may still wrap or copy the model
 
 
 class Wrappers:
@@ -38,6 +38,10 @@ class Wrappers:
             "torch.nn.parallel.distributed": ("DistributedDataParallel", {"__init__": self.ddp}),
             "torch.distributed.fsdp._fully_shard._fsdp_state": fsdp,
             "torch.distributed._composable.fsdp._fsdp_state": fsdp,  # before PyTorch 2.6
+            "torch.distributed.fsdp.fully_sharded_data_parallel": (
+                "FullyShardedDataParallel",
+                {"__init__": self.fsdp1},
+            ),
             "torch.distributed._composable.replicate": (
                 "_ReplicateState",
                 {"record_init_args": self.replicate},
@@ -86,6 +90,14 @@ class Wrappers:
         """A script that averages its own gradients gives no other sign that it trains."""
         original(*args, **kwargs)
         self._session.find_models()
+
+    def fsdp1(self, original: Method, wrapper: Any, /, *args: Any, **kwargs: Any) -> None:
+        with self._preparing():  # its policy wraps the layers
+            original(wrapper, *args, **kwargs)
+        if self._is_wanted():
+            from seqsync.torch._split.calls import watching
+
+            watching.watch_sharded(wrapper, self._session)
 
     def fully_shard(
         self, original: Method, state: object, modules: Any, *args: Any, **kwargs: Any

@@ -381,8 +381,7 @@ class Jobs:
         for module in self._settings.module.modules():
             if isinstance(module, nn.Embedding):
                 continue
-            for parameter in module.parameters(recurse=False):
-                shape = owners.full_shape(parameter)
+            for shape, parameter in owners.shaped_weights(module, recurse=False):
                 if len(shape) > 1 and parameter.is_cpu:
                     work += _OUTPUT_WEIGHTS * shape[0]
                 work += shape.numel()

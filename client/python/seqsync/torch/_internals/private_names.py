@@ -6,7 +6,7 @@ Any release of PyTorch may drop such a name. If it lacks one of
 - a feature with a `fallback`, the first use of the feature warns;
 - another feature, each use of the feature raises `UnsupportedError`.
 
-Only `compat.py`, `dynamo.py`, `dynamo_nodes.py`, `symbolic.py` and `_patches.py` use the names.
+Only the files of this folder and `_patches.py` use the names.
 tests/python/test_private_names.py compares this table with their source and with PyTorch.
 """
 
@@ -194,6 +194,35 @@ FSDP = Feature(
         "torch.distributed.fsdp._fully_shard._fsdp_param_group": "fsdp_params",
         "torch.distributed.fsdp._fully_shard._fsdp_param": """
             _module_info _unsharded_param mesh_info sharded_param""",
+    },
+)
+
+# Without one of its `names`, the calls run whole and say so.
+FSDP1 = Feature(
+    "a split model in FullyShardedDataParallel",
+    {
+        "torch.distributed.fsdp._runtime_utils": """
+            _catch_all_reshard _finalize_params _post_backward_hook _pre_backward_hook
+            _pre_forward_unshard _wait_for_computation_stream""",
+        "torch.distributed.fsdp._flat_param.FlatParamHandle": """
+            _reset_flat_param_grad_info_if_needed _skipped_use_sharded_views _use_sharded_views
+            _uses_param_mixed_precision prepare_gradient_for_backward uses_sharded_strategy""",
+        "torch.distributed.fsdp._state_dict_utils": "_unshard_fsdp_state_params",
+        "torch.distributed.fsdp._unshard_param_utils": "_unshard_fsdp_state_params",
+        "torch.distributed.fsdp.fully_sharded_data_parallel": "_root_pre_forward",
+    },
+    {
+        "torch.distributed.fsdp._common_utils": "_fsdp_flattened _fsdp_wrapped_module",
+        "torch.distributed.fsdp._exec_order_utils": "handles_post_forward_order",
+        "torch.distributed.fsdp._flat_param": """
+            _needs_pre_backward_unshard _needs_pre_forward_unshard _param_infos _params
+            _post_backward_called _post_forward_index _prefetched _saved_grad_shard _shapes
+            _shared_param_infos _tensors _training_state _unpadded_unsharded_size""",
+        "torch.distributed.fsdp._runtime_utils": """
+            _all_reduce_stream _comm_hook _comm_hooks _device_handle _exec_order_data _handle
+            _in_backward_optimizers _inter_node_pg _post_backward_hook_state _post_backward_stream
+            _pre_unshard_stream _ran_pre_backward_hook _sync_gradients _unshard_stream
+            _use_orig_params""",
     },
 )
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from seqsync.torch._core.averaging.owners import full_shape
+from seqsync.torch._core.averaging.owners import shaped_weights
 from seqsync.torch._models.counts import Counts, can_count, counting
 from seqsync.torch._sharded.call import SplitCall
 
@@ -203,7 +203,7 @@ class AssumedTransformer(NamedTuple):
 
     @classmethod
     def like(cls, module: nn.Module) -> AssumedTransformer:
-        shapes = [full_shape(p) for p in module.parameters() if not nn.parameter.is_lazy(p)]
+        shapes = [shape for shape, _ in shaped_weights(module)]
         widths = [min(shape[:2]) for shape in shapes if len(shape) > 1 and shape.numel()]
         return cls(sum(shape.numel() for shape in shapes), statistics.median_high(widths or [1]))
 

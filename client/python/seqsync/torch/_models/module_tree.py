@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import torch
-from torch import nn
+from torch import Tensor, nn
+
+from seqsync.torch._internals import fsdp1
 
 _NOT_WRAPPED = nn.ModuleList, nn.ModuleDict, nn.ParameterList, torch.jit.ScriptModule
 # The layers whose weights cost FLOPs for each token.
@@ -20,7 +24,12 @@ def has_stack(module: nn.Module) -> bool:
 
 
 def is_trainable(module: nn.Module) -> bool:
-    return any(parameter.requires_grad for parameter in module.parameters())
+    return any(parameter.requires_grad for parameter in _parameters(module))
+
+
+def _parameters(module: nn.Module) -> Iterator[Tensor]:
+    yield from module.parameters()
+    yield from fsdp1.flats_in(module)
 
 
 def submodules_to_wrap(model: nn.Module, per_rank: bool) -> set[nn.Module]:
@@ -33,7 +42,7 @@ def submodules_to_wrap(model: nn.Module, per_rank: bool) -> set[nn.Module]:
     layers = {layer for stack in stacks for layer in stack.children()}
     found = set()
     for module in model.modules():
-        if module is model or isinstance(module, _NOT_WRAPPED):
+        if module is model or isinstance(module, _NOT_WRAPPED) or fsdp1.is_unit(module):
             continue
         if not _has_children(module) or not _has_parameters(module):
             continue
@@ -71,4 +80,4 @@ def _has_children(module: nn.Module) -> bool:
 
 
 def _has_parameters(module: nn.Module) -> bool:
-    return next(module.parameters(), None) is not None
+    return next(_parameters(module), None) is not None

@@ -22,7 +22,7 @@ from seqsync._patches import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.averaging import experts, owners
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, wrap
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
@@ -171,7 +171,7 @@ def _split_by_tokens(call: SplitCall, x: Tensor, pattern: _Pattern) -> SplitTens
 
 def _has_ordinary_weights(call: SplitCall, module: nn.Module) -> bool:
     """A hook on a weight, or a tensor that `functional_call` puts there, needs a whole gradient."""
-    parameters = module.parameters()
+    parameters = (p for p in module.parameters() if not fsdp1.is_managed(p))
     return all(isinstance(p, nn.Parameter) and id(p) not in call.hooked for p in parameters)
 
 
@@ -299,7 +299,8 @@ def _check_own_gradients(
         if node in seen:
             continue
         seen.add(node)
-        if hasattr(node, "variable") and id(node.variable) not in known:
+        leaf = getattr(node, "variable", None)
+        if leaf is not None and id(leaf) not in known and not fsdp1.is_managed(leaf):
             raise UnsupportedError(
                 f"{type(module).__name__} runs on each rank's own tokens and uses a tensor from "
                 "outside the model, which would get only the gradient of those; pass it as an "

@@ -15,7 +15,7 @@ from seqsync._launching import launch
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.averaging import experts
 from seqsync.torch._core.structure import tensors_of
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, fsdp1
 
 # Attributes of a parameter of which each rank has a shard, or its own expert.
 _MARKERS = (
@@ -47,7 +47,9 @@ def replicated_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Pa
 
 
 def _managed_by_fsdp(module: nn.Module, world_size: int) -> set[int]:
-    """Returns the ids of the parameters that FSDP2 averages. Other uses of FSDP are refused."""
+    """Returns the ids of the parameters that FSDP averages. Only SEQSYNC_SPLIT takes FSDP1."""
+    if fsdp1.is_accepted(module):
+        return set(map(id, filter(fsdp1.is_managed, module.parameters())))
     sharded = list(compat.fsdp_parameters(module))
     experts.check_meshes(module, sharded, world_size)
     managed = {key for entry in sharded for key in entry.ids}
@@ -79,6 +81,14 @@ def has_sharded_weights(module: nn.Module) -> bool:
 def full_shape(parameter: Tensor) -> torch.Size:
     """Returns the shape of `parameter`, even while ZeRO-3 has released its values."""
     return getattr(parameter, "ds_shape", parameter.shape)
+
+
+def shaped_weights(module: nn.Module, recurse: bool = True) -> list[tuple[torch.Size, Tensor]]:
+    """Returns the full shape of each weight, with the parameter that stores it or a shard of it."""
+    modules = module.modules() if recurse else [module]
+    flattened = [each for x in modules for each in fsdp1.flattened_weights(x)]
+    others = (p for p in module.parameters(recurse) if not nn.parameter.is_lazy(p))
+    return [*flattened, *((full_shape(p), p) for p in others if not fsdp1.is_managed(p))]
 
 
 def _check_partitioned_over_all(name: str, parameter: Tensor, world_size: int) -> None:

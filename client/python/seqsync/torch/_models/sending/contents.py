@@ -46,6 +46,17 @@ class Names:
         return {name: attributes[name] for name in self.names if name in attributes}
 
 
+class AllNamesBut(Names):
+    """Selects the attributes of an object, without those that a framework keeps replacing."""
+
+    def __init__(self, owner: object, hidden: Collection[str]) -> None:
+        super().__init__(owner, None)
+        self._hidden = hidden
+
+    def read(self) -> dict[str, Any]:
+        return {name: x for name, x in super().read().items() if name not in self._hidden}
+
+
 _TABLES = dict, Names
 
 

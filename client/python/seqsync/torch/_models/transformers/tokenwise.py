@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models.rows import count_flops
 from seqsync.torch._models.transformers import handles, script_code, sources
 from seqsync.torch._models.wrap import (
@@ -100,7 +100,7 @@ def _can_run_locally(call: SplitCall, module: nn.Module) -> bool:
     if not _is_unchanged(call, module):
         return False
     # functional_call puts other tensors in place of the parameters.
-    return all(isinstance(p, nn.Parameter) for p in module.parameters())
+    return all(isinstance(p, nn.Parameter) or fsdp1.is_managed(p) for p in module.parameters())
 
 
 def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:

@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from seqsync import _patches
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, fsdp1
 
 _ENGINE = "DeepSpeedEngine"
 _FABRIC = "_FabricModule"
@@ -27,6 +27,8 @@ def layers_of(model: nn.Module) -> Iterator[nn.Module]:
         yield model
         if inner := compat.compiled_original(model):
             model = inner
+        elif fsdp1.is_unit(model):
+            model = fsdp1.module_of(model)
         elif _FABRIC in _class_names(model):
             model = model.get_submodule("_forward_module")
         elif _class_names(model) & _WRAPPERS and hasattr(model, "module"):

@@ -91,7 +91,7 @@ class Measurement:
         self._values: dict[StorageWeakRef, Value] = {}
         self._kept: dict[StorageWeakRef, tuple[int, Span]] = {}
         self._weights = {_storage(x) for x in (*model.parameters(), *model.buffers())}
-        self._weight_shapes = {tuple(sorted(owners.full_shape(x))) for x in model.parameters()}
+        self._weight_shapes = {tuple(sorted(shape)) for shape, _ in owners.shaped_weights(model)}
 
     def record(
         self, x: Tensor, scale: float = 1, cause: Cause = WHOLE, copies: Iterable[Tensor] = ()

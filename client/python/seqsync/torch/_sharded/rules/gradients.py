@@ -200,7 +200,7 @@ def _version(x: Tensor) -> int | None:
 def register_hook(op: Op) -> object:
     x = op.args[0]
     hook = op.get(1, "hook")
-    home = str(getattr(hook, "__module__", ""))
+    home = str(getattr(getattr(hook, "func", hook), "__module__", ""))  # FSDP1's is a partial
     only_waits = home.startswith(("torch.distributed.fsdp.", "torch.distributed._composable."))
     # DeepSpeed's engine scales the gradients of outputs. That can as well happen behind a head,
     # unless the gradient of another output, such as the loss, also passes there.

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._sharded.call import SplitCall, running
 
 _COVERED = "seqsync"  # marks an autograd node whose gradient needs no further averaging
@@ -92,7 +92,9 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
 
 
 def is_parameter(call: SplitCall, x: Tensor) -> bool:
-    """Whether `x` is a parameter of the model. FSDP2 replaces them while a module runs."""
+    """Whether `x` is a parameter of the model. FSDP replaces them while a module runs."""
+    if fsdp1.is_accepted(call.context.module) and fsdp1.is_managed(x):
+        return True
     if id(x) not in call.parameters and isinstance(x, nn.Parameter):
         call.parameters.update(map(id, call.context.module.parameters()))
     return id(x) in call.parameters

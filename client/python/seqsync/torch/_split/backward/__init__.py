@@ -7,4 +7,6 @@ The files:
     local_gradients.py  gives a rank its own gradients, if it uses them before their average
     weight_hooks.py     runs the script's hooks on weights once
     reducers.py         has DDP, FSDP2 and ZeRO average the gradients of all turns
+    fsdp1_reducer.py    does so for FSDP1, and says which of its options rule turns out
+    fsdp1_turns.py      runs the passes of a turn inside FSDP1
 """

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import operator
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -26,6 +26,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns import wrappers
 from seqsync.torch._split import phases
+from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
 from seqsync.torch._split.backward.gradients import Outputs, leaves_of, nodes_of, stamps_of
 from seqsync.torch._split.turns import holding
 
@@ -50,10 +51,37 @@ class Reducer:
     must_be_called = False  # a call that goes around the wrapper is not a usual training call
     is_due = False  # a call outside `no_sync` has not been averaged yet
     has_joined_ranks = False  # under DDP's `Join`, some have run out of batches
+    splits_layers = True  # they may take turns inside a call that cannot
 
     def why_unknown(self) -> str | None:
         """Returns the reason if the wrapper has an option with which turns were never tried."""
         return None
+
+    def why_never(self) -> str | None:
+        """Returns the reason if the ranks must not even meet for a call of the model."""
+        return None
+
+    def why_not_here(self) -> str | None:
+        """Likewise, for a call at this point of the script."""
+        return None
+
+    def obstacle(self, has_tiles: bool) -> str | None:
+        """Returns a reason against turns that only this rank may have."""
+        return None
+
+    def begin_call(self) -> None:
+        """Prepares for a call for which the ranks meet."""
+
+    def fsdp1_call(self) -> Fsdp1Call | None:
+        return None
+
+    def shards(self) -> list[Tensor]:
+        """Returns the weights that turns train, and that the model may hide during a call."""
+        return []
+
+    def gathered(self) -> list[Tensor]:
+        """Returns the leaves that stand for the `shards` in a graph."""
+        return []
 
     def check_ranks(self, world_size: int) -> None:
         """Raises unless the wrapper averages over all ranks."""
@@ -339,7 +367,7 @@ def _check_ranks(wrapper: str, ranks: int, world_size: int) -> None:
 
 
 class FsdpOptions:
-    """Saves FSDP2's options for the backward pass, as they are at a call.
+    """Saves FSDP's options for the backward pass, as they are at a call.
 
     In a relay, only some ranks have seen what the script sets after the call, but all must make the
     same collectives.
@@ -347,12 +375,10 @@ class FsdpOptions:
 
     _NAMES = "reduce_grads", "all_reduce_grads", "reshard_after_backward"
 
-    def __init__(self, module: nn.Module) -> None:
-        self._values: Sequence[tuple[object, str, object]] = [
-            (group, name, getattr(group, name))
-            for group in compat.fsdp_groups(module)
-            for name in self._NAMES
-        ]
+    def __init__(self, module: nn.Module, fsdp1_call: Fsdp1Call | None) -> None:
+        places = [(group, name) for group in compat.fsdp_groups(module) for name in self._NAMES]
+        places += fsdp1_call.options() if fsdp1_call else []
+        self._values = [(group, name, getattr(group, name)) for group, name in places]
 
     @contextlib.contextmanager
     def restored(self) -> Iterator[None]:

@@ -110,6 +110,8 @@ def _kind_of(*details: object) -> int:
 def _packed_arguments(model: WatchedModel, module: nn.Module, inputs: Inputs) -> Packed:
     """Packs the arguments. If this rank knows an obstacle, it tells the others and raises."""
     obstacle = model.obstacles.expected(module)
+    if reason := model.reducer.obstacle(bool(model.runtime.tile_tokens)):
+        obstacle = ObstacleError(reason, Inside.NOTHING)
     if obstacle is None:
         try:
             return request.pack_arguments(inputs, streams.device_of(model.runtime.device))
@@ -177,7 +179,10 @@ def _agree(
 
     state.rewind = model.rewinder() if model.can_restart() else None
     changing = model.changing.get(module)
-    saved = request.Request(runtime, module, method, inputs, arguments, changing, state.offer)
+    fsdp1_call = model.reducer.fsdp1_call()
+    saved = request.Request(
+        runtime, module, method, inputs, arguments, changing, state.offer, fsdp1_call
+    )
     _check_weights(model, saved)
     saved.needs_padding = not (step and step.reads_only_loss)
     saved.limits = limits

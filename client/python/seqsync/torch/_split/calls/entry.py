@@ -45,7 +45,7 @@ def calling_together(
     model = None if main is None else vars(wrappers.unwrap(main)).get(MARK)
     if main is not None and not (model and model.is_on() and not is_lazy(main)):
         return contextlib.nullcontext()
-    if model:
+    if model and not model.reducer.why_never():
         with phases.new_call(model, Phase.AGREEING):
             model.begin_call()
     return rule.inside(rule.TrainerStep(model, reads_only_loss))

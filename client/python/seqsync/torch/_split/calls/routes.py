@@ -106,6 +106,12 @@ class _Route:
         if compat.in_transform() or compat.in_forward_ad():
             self._warn("it is inside a forward-mode derivative or a transform of torch.func")
             return (yield from self._run_whole())
+        if reason := self._model.reducer.why_not_here() or self._model.reducer.why_never():
+            if self._has_gradients:
+                self._warn(reason)
+            elif rule.can_offer(self._model.run):
+                self._warn_if_long(reason)
+            return (yield from self._run_whole())
         if not self._has_gradients or self._is_layer or self._model.is_found:
             return (yield from self._run_offered(None))
         if compat.in_backward():
@@ -355,7 +361,8 @@ class _Route:
             return True
         layers = []
         with_parts = inside is Inside.PARTS_OF_LAYERS
-        if rule.can_offer(model.run) and (with_parts or not self._is_layer):
+        can_split = rule.can_offer(model.run) and model.reducer.splits_layers
+        if can_split and (with_parts or not self._is_layer):
             layers = list(parts.layers(self._module, with_others=with_parts))
         if layers and not self._is_layer:
             name = type(self._module).__name__

@@ -20,7 +20,7 @@ from seqsync.torch._core.consistency import replicas
 from seqsync.torch._core.consistency.handshakes import Intent
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.structure import tensors_of
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.module_tree import is_trainable
 from seqsync.torch._models.turns.adapter import TurnAdapter, adapters_for
@@ -203,6 +203,7 @@ class WatchedModel:
 
         It looks at the wrapper again, since a trainer may wrap a model that it has evaluated.
         """
+        self.reducer.begin_call()
         if self.adapter is None:
             self._start()
         assert self.adapter
@@ -316,12 +317,13 @@ class WatchedModel:
         gathered = {key for entry in sharded for key in entry.ids}
         found = itertools.chain(self.module.parameters(), list(self._other_weights))
         others = {id(p): p for p in found if id(p) not in gathered and p.is_leaf}
-        return [*(entry.sharded for entry in sharded), *others.values()]
+        unsharded = itertools.filterfalse(fsdp1.is_managed, others.values())
+        return [*(entry.sharded for entry in sharded), *self.reducer.shards(), *unsharded]
 
     def weight_ids(self) -> set[int]:
-        """Returns the ids of the `weights`, and of the copies that FSDP2 gathers of them."""
+        """Returns the ids of the `weights`, and of the copies that FSDP gathers of them."""
         gathered = {key for entry in compat.fsdp_parameters(self.module) for key in entry.ids}
-        return gathered.union(map(id, self.weights()))
+        return gathered.union(map(id, (*self.weights(), *self.reducer.gathered())))
 
     def find_hooks(self) -> None:
         """Notes the weights that have hooks of the script. ZeRO takes their gradients away."""

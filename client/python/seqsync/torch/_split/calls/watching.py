@@ -8,12 +8,13 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models import adapter, wrap
 from seqsync.torch._models.module_tree import has_stack
 from seqsync.torch._models.turns import wrappers
 from seqsync.torch._models.turns.adapter import can_be_called
 from seqsync.torch._split.backward import reducers, script_backward
+from seqsync.torch._split.backward.fsdp1_reducer import Fsdp1Reducer
 from seqsync.torch._split.calls import cuda_graphs, dropped, entry, offers, parts, pickling, twins
 from seqsync.torch._split.calls.watched import MARK, VariableState, WatchedModel, models
 from seqsync.torch._split.turns import flop_counter
@@ -31,6 +32,8 @@ def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None
     if not can_be_called(module):
         return
     forget_found(module)
+    for root in filter(fsdp1.is_unit, outer):
+        _forget_inner_units(root)
     offers.are_possible()  # another rank may offer a call before this one makes any
     known = vars(module).get(MARK)
     model: WatchedModel = known if known and known.module is module else WatchedModel(module, run)
@@ -68,6 +71,14 @@ def forget_found(module: nn.Module) -> None:
             model.end()
 
 
+def _forget_inner_units(root: nn.Module) -> None:
+    """Undoes `watch` for the parts that the script has wrapped in FSDP1 before their `root`."""
+    units = fsdp1.units_in(root)[1:]
+    for model in (x for x in models() if not x.wrappers.isdisjoint(units)):
+        pickling.strip(model.module)
+        model.end()
+
+
 def watch_replicated(module: nn.Module, run: VariableState) -> None:
     """Watches a module that the script has passed to `replicate`.
 
@@ -95,7 +106,7 @@ def is_new(module: nn.Module) -> bool:
 
 
 def watch_sharded(module: nn.Module, run: VariableState) -> None:
-    """Watches a module that the script has passed to `fully_shard`.
+    """Watches a module that the script has passed to `fully_shard`, or a wrapper of FSDP1.
 
     The outermost module comes last, and takes over from the others.
     """
@@ -110,6 +121,9 @@ def _watch_wrapper(layer: nn.Module, model: WatchedModel) -> None:
         model.reducer = reducers.DdpReducer(layer)
         vars(layer)[MARK] = model
         wrap.wrap(layer, entry.enter_ddp)
+    elif fsdp1.is_unit(layer) and not isinstance(model.reducer, Fsdp1Reducer):
+        model.reducer = Fsdp1Reducer(layer)
+        vars(model).pop("gathers", None)
     elif wrappers.is_engine(layer):  # its own `forward` prepares ZeRO for each pass
         if layer.basic_optimizer is not None:  # a teacher's has none
             model.reducer = reducers.DeepSpeedReducer(layer)

@@ -69,7 +69,7 @@ def _bytes_of_pass(module: nn.Module) -> int:
 
     ZeRO reduces the gradients in each pass. Sharded weights are also gathered, twice.
     """
-    sizes = [(owners.full_shape(p).numel() * p.itemsize, p) for p in module.parameters()]
+    sizes = [(shape.numel() * p.itemsize, p) for shape, p in owners.shaped_weights(module)]
     reduced = sum(size for size, p in sizes if p.requires_grad)
     gathered = sum(size for size, _ in sizes) if owners.has_sharded_weights(module) else 0
     return reduced + 2 * gathered

@@ -43,7 +43,7 @@ from torch import Tensor, nn
 
 from seqsync import _packages
 from seqsync.torch._core.containers import SCALARS
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models.sending import contents, objects
 from seqsync.torch._models.sending.contents import Names
 from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable
@@ -171,7 +171,8 @@ class Reach:
         """Returns the weights that only the model's own code would write to during a pass."""
         if self._machines or len({p.device for p in self.weights.values()}) > 1:  # it swaps blocks
             return {}
-        return {path: p for path, p in self.weights.items() if type(p) is nn.Parameter}
+        plain = {path: p for path, p in self.weights.items() if type(p) is nn.Parameter}
+        return {path: p for path, p in plain.items() if not fsdp1.is_managed(p)}
 
     def _add_sharded_weights(self, module: nn.Module) -> None:
         """Adds the sharded weights of FSDP2, which a module does not show while it is gathered."""
@@ -180,8 +181,12 @@ class Reach:
             self._seen.update(entry.ids, [id(entry.sharded)])
 
     def _add_weights(self, prefix: str, module: nn.Module) -> None:
-        for name, p in compat.parameters_of(module).items():
-            if p is not None and id(p) not in self._seen and not hasattr(p, "ds_id"):  # of ZeRO-3
+        named = compat.parameters_of(module).items()
+        weights = {name: p for name, p in named if p is not None and not fsdp1.is_managed(p)}
+        if fsdp1.is_unit(module):
+            weights |= {f"shard {i}": p for i, p in enumerate(fsdp1.shards_of(module))}
+        for name, p in weights.items():
+            if id(p) not in self._seen and not hasattr(p, "ds_id"):  # of ZeRO-3
                 self._seen.add(id(p))
                 self.weights[f"{prefix}.{name}".lstrip(".")] = p
 
@@ -195,12 +200,13 @@ class Reach:
             self.modules.append(module)
             self._add_weights(path, module)
             attributes = vars(module)
+            table = _attributes_of(module)
             own = {
                 name: x
-                for name, x in attributes.copy().items()
+                for name, x in contents.read(table).items()
                 if name not in _OF_PYTORCH and not name.startswith("_seqsync")
             }
-            self._add_table(path, attributes, own, 0)
+            self._add_table(path, table, own, 0)
             buffers = compat.buffers_of(module)
             self._add_table(f"{path} buffers", buffers, dict(buffers.items()), 0)
             for name in _HOOK_TABLES:
@@ -380,6 +386,14 @@ class Reach:
         values = Names(table.owner, new).read()
         methods = {name: _method_of(x) or x for name, x in values.items()}
         self._add_table(path, table, methods, 0)
+
+
+def _attributes_of(module: nn.Module) -> dict[str, Any] | Names:
+    """Returns the attributes of `module`, without those that FSDP1 keeps for this rank."""
+    if fsdp1.is_unit(module):
+        return Names(module, ["training"])
+    views = fsdp1.names_of_views(module)
+    return contents.AllNamesBut(module, views) if views else vars(module)
 
 
 def mutables_in(path: str, x: Any, depth: int = 0) -> Iterator[tuple[str, Any]]:

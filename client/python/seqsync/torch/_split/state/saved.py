@@ -88,6 +88,9 @@ class SavedState:
         self._add_weights(changing or set())
         self._snapshot = StateSnapshot(self.objects)
         self._paths = {id(x): path for path, x in self._snapshot.containers.items()}
+        for path, x in self._snapshot.containers.items():
+            if type(x) is contents.AllNamesBut:
+                self._paths[id(x.table())] = path
         save = functools.partial(_save_entry, self._snapshot, self.objects, weights, set())
         self.large = LargeState(reach, changing or set(), save)
         self._on_host = self._host_copies(is_first_call=changing is None)

@@ -111,11 +111,16 @@ class Passes:
             weight_hooks.muted(self._model.hooked if self.mutes_hooks else ()),
             self._state.running_pass(phase, turn),
             request.trainable_as_at_call(),
+            self._inside_fsdp1(phase),
             compat.outside_ddp(),
             patched(self._runtime.weights, "unused", request.unused),
             naming_owner(self._runtime.group, self.owner),
         ):
             yield
+
+    def _inside_fsdp1(self, phase: Phase) -> contextlib.AbstractContextManager[None]:
+        call = self._request.fsdp1_call
+        return call.running(self, phase is Phase.FORWARD) if call else contextlib.nullcontext()
 
     def _put_weights_in_place(self) -> None:
         self._request.frozen.borrow(self.owner)
@@ -424,6 +429,8 @@ class Passes:
             reducer.backward(loss, is_last)
             return
         weights = self._model.weights()
+        if call := self._request.fsdp1_call:  # the script's graph selects among the root's weights
+            leaves = [*leaves, *call.trainable()]
         torch.autograd.backward(loss, inputs=[*leaves, *(weights[i] for i in only)])
 
     def _sum_of_gradients(self, leaves: list[Tensor]) -> Grads:

@@ -87,6 +87,8 @@ class CallInTurns:
         self.sums_on_owner = sums_on_owner
         self.is_of_wrapper = False  # the script has called DeepSpeed's engine, and not a part of it
         self.anchor = torch.empty(0, device=request.device, requires_grad=True)
+        if request.fsdp1_call:
+            self.anchor = request.fsdp1_call.linked(self.anchor)
         self.wish: Wish | None = None
         self._request = request
         self._number = number
@@ -377,7 +379,9 @@ class CallInTurns:
                     "and backward(), and others do not; do that on all ranks, or before the call"
                 )
         self._early.expected = None
-        if self._between is Between.CHANGES:
+        fsdp1_call = self._request.fsdp1_call
+        can_hide = fsdp1_call is None or fsdp1_call.has_ordinary_gradients
+        if self._between is Between.CHANGES or (self._between is Between.CLEARS and not can_hide):
             self._release(f"a use of the gradients after the call at {self.model.line}")
 
     def backward(self, grads: Grads) -> Grads:
@@ -561,4 +565,6 @@ class _Node(torch.autograd.Function):
         if ctx.call_in_turns is None:  # plans must not depend on the garbage collector
             call.state.move_to(Phase.ENDED)
         are_needed = zip(input_grads, ctx.needs_input_grad[3:], strict=True)
-        return None, None, None, *(grad if is_needed else None for grad, is_needed in are_needed)
+        needed = (grad if is_needed else None for grad, is_needed in are_needed)
+        # Without a gradient, the anchor's node would run on autograd's thread for the CPU.
+        return None, None, call.anchor.detach() if call.anchor.grad_fn else None, *needed

@@ -19,6 +19,7 @@ from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.sending import contents, own_device
 from seqsync.torch._models.sending.packing import Packed, broadcast, is_dense, pack
+from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
 from seqsync.torch._split.backward.gradients import Grads
 from seqsync.torch._split.backward.reducers import FsdpOptions
 from seqsync.torch._split.outputs import logits
@@ -93,6 +94,7 @@ class Request:
         arguments: The result of `pack_arguments`.
         changing: See `SavedState`.
         offer: The terms of an offered call.
+        fsdp1_call: What its turns need, if the call is inside FSDP1.
     """
 
     def __init__(
@@ -104,6 +106,7 @@ class Request:
         arguments: Packed,
         changing: set[str] | None,
         offer: OfferTerms | None,
+        fsdp1_call: Fsdp1Call | None,
     ) -> None:
         self.runtime = runtime
         self.module = module
@@ -118,7 +121,8 @@ class Request:
         self.device = runtime.device
         self.stream_device = streams.device_of(self.device)
         self.surroundings = Surroundings(self.stream_device)
-        self.fsdp_options = FsdpOptions(module)
+        self.fsdp1_call = fsdp1_call
+        self.fsdp_options = FsdpOptions(module, fsdp1_call)
         self._kept = kept_on_rank(arguments)
         reach = Reach(module, self._kept, read_whole(changing))
         self.modules = reach.modules
@@ -153,6 +157,8 @@ class Request:
 
     @property
     def has_float16(self) -> bool:
+        if self.fsdp1_call and self.fsdp1_call.has_float16:
+            return True
         return self.surroundings.has_float16 or any(
             p.dtype == torch.float16 for p, _ in self._trainable
         )

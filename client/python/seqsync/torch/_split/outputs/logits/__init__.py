@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.autograd.graph import get_gradient_edge, saved_tensors_hooks
 
 from seqsync.torch._core.structure import map_tensors, tensors_of
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._sharded.logits import head_chunks
 from seqsync.torch._sharded.logits.head_chunks import Transform
 from seqsync.torch._sharded.tensor import Uncomputed
@@ -221,10 +221,12 @@ def _run_method(
 
 
 def _is_of_fsdp(hook: object) -> bool:
-    """Returns whether `hook` is that of FSDP2.
+    """Returns whether `hook` is that of FSDP1 or FSDP2.
 
     It only waits for the backward pass to begin, which an operand of the head shows too.
     """
+    if fsdp1.is_hook_on_output(hook):
+        return True
     return type(getattr(hook, "__self__", None)).__name__ == "FSDPState"
 
 
