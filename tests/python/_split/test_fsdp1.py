@@ -387,7 +387,8 @@ WHOLE = cases(
 @thorough
 def test_what_runs_whole_says_why(launch):
     _, runs = launch(compare, 2, WHOLE)[0]
-    assert [len(texts) for _, _, texts in runs] == [1] * len(WHOLE)
+    for _, _, texts in runs:
+        assert sum(text.startswith("a call saves no memory") for text in texts) == 1, texts
 
 
 def fail_in_a_whole_call():

@@ -93,9 +93,9 @@ def guard(call: SplitCall, x: Tensor, written: bool = False) -> Tensor:
 
 def is_parameter(call: SplitCall, x: Tensor) -> bool:
     """Whether `x` is a parameter of the model. FSDP replaces them while a module runs."""
-    if fsdp1.is_accepted(call.context.module) and fsdp1.is_managed(x):
-        return True
     if id(x) not in call.parameters and isinstance(x, nn.Parameter):
+        if fsdp1.is_managed(x) and fsdp1.is_accepted(call.context.module):
+            return True
         call.parameters.update(map(id, call.context.module.parameters()))
     return id(x) in call.parameters
 
