@@ -202,6 +202,13 @@ def hybrid_sharding(job):
     train(job, job.wrap(device_mesh=mesh))
 
 
+def compiled(job):
+    model = job.wrap(loops.Compilable)
+    outer = torch.compile(model, backend="eager")
+    train(job, model, lambda _: error(outer(job.batch(40)), 1))
+    assert not os.environ.get("SEQSYNC_SPLIT") or seqsync.torch.explain(model).compiled
+
+
 def tiles(job):
     with mock.patch.dict(os.environ, SEQSYNC_TILE_TOKENS="8"):
         loops.with_tiles(job)
@@ -265,7 +272,7 @@ def test_loops_take_turns(launch, group):
 
 @thorough
 @needs("torch", "2.12", "a compiled split call")
-@pytest.mark.parametrize("loop", [loops.compiled_around_the_wrapper, tiles])
+@pytest.mark.parametrize("loop", [compiled, tiles])
 def test_compiled_layers(launch, loop):
     launch(compare, 2, cases(("original", loop)))
 
