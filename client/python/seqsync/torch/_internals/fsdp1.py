@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import dataclasses
 import sys
-import weakref
 from collections.abc import Iterator
 from typing import Any
 
@@ -30,7 +29,7 @@ class _Note:
     is_accepted: bool = False  # it takes turns inside its calls; all other modes refuse FSDP1
     names: set[str] = dataclasses.field(default_factory=set)  # of the module's own views
     shapes: list[torch.Size] = dataclasses.field(default_factory=list)  # without tied ones
-    flat: weakref.ref[Tensor] | None = None
+    flat: Tensor | None = None
 
 
 def is_unit(module: object) -> bool:
@@ -108,7 +107,7 @@ def leave_notes(root: Unit) -> None:
                 note = vars(module).setdefault(_NOTE, _Note())
                 note.names.add(name)
                 note.shapes += flat._shapes[position : position + 1]
-                note.flat = weakref.ref(flat)
+                note.flat = flat
 
 
 def _notes_in(module: nn.Module) -> Iterator[_Note]:
@@ -133,14 +132,13 @@ def names_of_views(module: nn.Module) -> set[str]:
 def flattened_weights(module: nn.Module) -> list[tuple[torch.Size, Tensor]]:
     """Returns the shape of each view of `module` itself, with its flat parameter."""
     note: _Note | None = vars(module).get(_NOTE)
-    flat = note.flat() if note and note.flat else None
+    flat = note.flat if note else None
     return [(shape, flat) for shape in note.shapes] if note and flat is not None else []
 
 
 def flats_in(module: nn.Module) -> Iterator[Tensor]:
     """Yields the flat parameter of each module in `module`, whose unit may lie outside it."""
-    flats = (note.flat() for note in _notes_in(module) if note.flat)
-    return (flat for flat in flats if flat is not None)
+    return (note.flat for note in _notes_in(module) if note.flat is not None)
 
 
 # Options

@@ -309,7 +309,8 @@ class WatchedModel:
 
     def add_weight(self, leaf: Tensor) -> None:
         """Notes a tensor that a turn trains, and that may lie outside the model."""
-        self._other_weights[leaf] = None
+        if not fsdp1.is_managed(leaf):
+            self._other_weights[leaf] = None
 
     def weights(self) -> list[Tensor]:
         """Returns the tensors in which its gradients accumulate, such as a LoRA's beside it."""
