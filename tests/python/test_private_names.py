@@ -8,7 +8,7 @@ import re
 import runpy
 import warnings
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import FunctionType, ModuleType, SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -141,7 +141,8 @@ def test_the_table_has_no_name_that_the_source_lacks():
 def has_name(path):
     """Whether the class has it, or the source of the module."""
     owner, _, name = path.rpartition(".")
-    if not isinstance(find(owner), ModuleType) or owner.startswith("torch._C."):
+    # A package may hide one of its modules behind a function of the same name.
+    if not isinstance(find(owner), ModuleType | FunctionType) or owner.startswith("torch._C."):
         return exists(path)
     return bool(re.search(rf"\b{name}\b", inspect.getsource(importlib.import_module(owner))))
 

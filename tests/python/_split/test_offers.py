@@ -440,7 +440,7 @@ class Calls:
         for _ in range(5):
             kind = draw.choice(["validation", "teacher", "critic", "unused critic"])
             everyone = range(dist.get_world_size())
-            is_for_all = draw.random() < 0.5 or (kind, job.wrapper) == ("validation", "FSDP2")
+            is_for_all = draw.random() < 0.5 or (kind == "validation" and "FSDP" in job.wrapper)
             ranks = everyone if is_for_all else draw.sample(everyone, draw.choice(everyone[1:]))
             with splitting() if is_for_all else contextlib.nullcontext():
                 self.step(job, model, teacher, kind, job.rank in ranks)
@@ -448,7 +448,7 @@ class Calls:
     def step(self, job, model, teacher, kind, is_chosen):
         if kind == "validation" and is_chosen:
             with mock.patch.dict(os.environ, SEQSYNC_SPLIT_CALLS="all"):
-                validate(job, job.nets[0])
+                validate(job, model)
         x = job.batch()
         y = model(x)
         loss = error(y, teacher(x) if kind == "teacher" and is_chosen else x)
@@ -462,7 +462,7 @@ class Calls:
 @thorough
 @pytest.mark.parametrize("workers", [2, 4])
 def test_drawn_calls(launch, workers):
-    wrappers = "none", "DDP", "replicate", *["FSDP2"] * has("torch", "2.6")
+    wrappers = "none", "DDP", "replicate", *["FSDP1", "FSDP2"] * has("torch", "2.6")
     seeds = seeds_from(10 * workers, len(wrappers))
     cases = [(wrappers[seed % len(wrappers)], Calls(seed)) for seed in seeds]
     launch(compare_all_lengths, cases, workers=workers)

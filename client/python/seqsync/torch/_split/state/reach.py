@@ -81,7 +81,7 @@ class Reach:
         self.data: dict[tuple[str, Any], Any] = {}  # the other values that can be sent, likewise
         self.with_objects: dict[tuple[str, Any], Any] = {}  # containers that are no data, likewise
         self.unsent: dict[str, Tensor] = {}  # the tensors that are too large to send, by path
-        self.outlet: str | None = None  # the class of a file or a queue, whose writes would last
+        self.outlet: str | None = None  # describes a file or a queue, whose writes would last
         self.modules: list[nn.Module] = []
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
         self._machines: list[object] = []  # objects that move weights in the background
@@ -265,7 +265,7 @@ class Reach:
         if depth > _DEPTH_MAX or issubclass(kind, Tensor):
             return
         self._seen.add(id(x))
-        self.outlet = self.outlet or _name_of_outlet(x)
+        self.outlet = self.outlet or _describe_outlet(path, x)
         if objects.is_function(x):
             self._add_function(path, x)
         elif issubclass(kind, contents.GENERATORS):
@@ -420,14 +420,15 @@ def _items(x: object) -> Iterable[tuple[int, Any]]:
     return enumerate(list(x)) if isinstance(x, list | tuple | deque) else ()
 
 
-def _name_of_outlet(x: Any) -> str | None:
+def _describe_outlet(path: str, x: Any) -> str | None:
     if id(x) in map(id, (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)):
         return None  # a call that prints takes turns too
     kind = type(x)
     is_file = issubclass(kind, io.IOBase) and not x.closed and x.writable()
-    if is_file or issubclass(kind, queue.Queue | queue.SimpleQueue):
-        return kind.__name__
-    return kind.__name__ if "tensorboard" in str(kind.__module__) else None
+    is_queue = issubclass(kind, queue.Queue | queue.SimpleQueue)
+    if is_file or is_queue or "tensorboard" in str(kind.__module__):
+        return f"{kind.__name__} ({path.lstrip('.')})"
+    return None
 
 
 def _can_be_sent(x: Any) -> bool:
