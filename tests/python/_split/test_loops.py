@@ -189,6 +189,8 @@ def _gradients():
     events = []
 
     def count_gradients(p, *_):
+        if p.grad is None:  # in the pass that is repeated as a check
+            return
         gradients[p.grad] = None
         counts.append(len(gradients))
         events.append("gradient")

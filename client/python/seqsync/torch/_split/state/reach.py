@@ -182,6 +182,7 @@ class Reach:
 
     def _add_weights(self, prefix: str, module: nn.Module) -> None:
         named = compat.parameters_of(module).items()
+        weights: dict[str, Tensor]
         weights = {name: p for name, p in named if p is not None and not fsdp1.is_managed(p)}
         if fsdp1.is_unit(module):
             weights |= {f"shard {i}": p for i, p in enumerate(fsdp1.shards_of(module))}
