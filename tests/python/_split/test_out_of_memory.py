@@ -69,13 +69,13 @@ def test_only_the_owner_of_the_batch_raises(launch, workers):
 
 
 def _fail_in_backward():
-    def fail(grad):
+    def fail(*_):
         raise OutOfMemoryError("CUDA out of memory.")
 
     set_variable(2)
     job = Job("DDP")
     model = job.wrap()
-    with job.nets[0].last.weight.register_hook(fail), pytest.raises(OutOfMemoryError):
+    with job.nets[0].last.register_full_backward_hook(fail), pytest.raises(OutOfMemoryError):
         error(model(batch_of(job, job.rank == 0)), 1).backward()
     if job.rank == 1:
         with pytest.raises(seqsync.UnsupportedError, match="this rank has lost its batch too"):
