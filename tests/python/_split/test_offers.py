@@ -21,7 +21,7 @@ from versions import has, needs
 import seqsync.torch
 from _split.loops import llama
 from _split.short import threshold
-from _split.support import PROBES, WIDTH, Net, compare, error, expecting
+from _split.support import PROBES, WIDTH, Net, compare, count, error, expecting
 from _split.test_drawn import seeds_from
 from seqsync.torch._split.calls import offers
 
@@ -97,6 +97,21 @@ def hooks_that_average(job):
 def test_the_usual_calls(launch):
     cases = [("none", hooks_that_average), ("DDP", validation_teacher_and_backbone)]
     launch(compare_all_lengths, cases)
+
+
+def teachers_in_wrappers(job):
+    model = job.wrap()
+    in_ddp = DistributedDataParallel(frozen(job).requires_grad_()).requires_grad_(False)
+    averaged = torch.optim.swa_utils.AveragedModel(frozen(job))
+    train(job, model)
+    for teacher in in_ddp, averaged.module:
+        with splitting():
+            validate(job, teacher)
+
+
+@thorough
+def test_a_frozen_model_in_a_wrapper_takes_turns(launch):
+    launch(compare_all_lengths, [("DDP", teachers_in_wrappers)])
 
 
 def steps_in_hooks(job):
@@ -485,3 +500,33 @@ def _race():
 def test_all_ranks_get_the_same_answer(launch):
     first, *others = launch(_race, workers=3)
     assert others == [first, first]
+
+
+class Detector(nn.Module):
+    """Its tokens come from a convolution, and a fixed number of queries attend to them."""
+
+    def __init__(self):
+        super().__init__()
+        self.stem = nn.Conv1d(WIDTH, WIDTH, 3)
+        self.queries = nn.Parameter(torch.randn(1, 20, WIDTH))
+        self.first = nn.Linear(WIDTH, WIDTH)
+        self.attention = nn.MultiheadAttention(WIDTH, 2, batch_first=True)
+
+    def forward(self, x):
+        x = self.stem(x.mT).mT
+        count("tokens", x.numel())
+        count("own tokens", seqsync.torch.local_part(x).numel())
+        return self.attention(self.first(self.queries), x, x)[0]
+
+
+def validation_of_a_detector(job):
+    model = job.wrap(Detector)
+    job.backward(error(model(job.batch(1100)), 1), model)
+    job.step(model)
+    with splitting():
+        validate(job, model, tokens=2000)
+
+
+@thorough
+def test_few_queries_do_not_make_a_long_call_short(launch):
+    launch(compare, 2, [("DDP", validation_of_a_detector)])

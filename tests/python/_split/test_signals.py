@@ -53,7 +53,7 @@ def in_the_forward_pass(job):
 
 
 def in_the_backward_pass(job):
-    preempted(job, lambda layer: layer.weight.register_hook(send_if_armed))
+    preempted(job, lambda layer: layer.register_full_backward_hook(send_if_armed))
 
 
 CASES = [("DDP", in_the_forward_pass), ("DDP", in_the_backward_pass)]
@@ -149,7 +149,7 @@ def _under_slurm(folder):
         def __init__(self):
             super().__init__()
             self.net = Net()
-            self.net.last.weight.register_hook(send_if_armed)
+            self.net.last.register_full_backward_hook(send_if_armed)
 
         def training_step(self, x, index):
             if index == 2:

@@ -47,7 +47,7 @@ class Background:
 
     def in_both_passes_of(self, layer):
         layer.register_forward_hook(self)
-        layer.weight.register_hook(self)
+        layer.register_full_backward_hook(self)
 
     def take_result(self):
         """Turns make more passes than the plain run, and all must have got the same result."""

@@ -69,7 +69,7 @@ def with_a_setting(job):
     """Inductor keeps its settings in such variables."""
     model = job.wrap()
     SETTING.set(2)
-    job.nets[0].last.weight.register_hook(lambda grad: grad * SETTING.get())
+    job.nets[0].last.register_full_backward_pre_hook(lambda _, grads: (grads[0] * SETTING.get(),))
     job.train(model, lambda x, _: error(model(x), 1), steps=1)
 
 

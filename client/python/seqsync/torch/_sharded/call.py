@@ -128,6 +128,7 @@ class SplitCall(Call):
         self.samples = 0  # in the batch, if that is known
         self.most_tokens = 0  # with which a split has begun so far
         self.most_ids = 0  # likewise, in an embedding
+        self.has_split_pixels = False  # in a convolution whose outputs need not be tokens
         self.deferred_head: tuple[int, int] | None = None  # its shape, unless it was computed
         self.script_stack = script_stack()
         self.gathered_afterwards = 0  # bytes

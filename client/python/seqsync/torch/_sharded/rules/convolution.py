@@ -210,6 +210,8 @@ def _convolve_with_halos(op: Op, x: Sharded, conv: _Convolution, outputs: torch.
         call.most_tokens = max(call.most_tokens, len(x) * outputs.numel())
         if spatial.outputs % call.group.size:
             plan = plan._replace(placement=call.placement(plan.placement.runs, Basis.PATCHES))
+    elif not is_split(x):
+        call.has_split_pixels = True
 
     if spatial.is_transposed:
         channels = conv.weight.shape[1] * conv.options.get("groups", 1)

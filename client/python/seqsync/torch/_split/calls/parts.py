@@ -33,9 +33,16 @@ def backbones(module: nn.Module) -> Iterator[nn.Module]:
 
 
 def is_part_of_frozen_model(backbone: nn.Module) -> bool:
-    """Returns True for a module such as a VAE's encoder, which is called for each few frames."""
+    """Returns True for a module such as a VAE's encoder, which is called for each few frames.
+
+    A module that has all the weights of its parent is the model itself. That parent only wraps it,
+    as DDP does, or the holder of an average.
+    """
     parent = _parents[backbone]() if backbone in _parents else None
-    return parent is not None and has_forward(parent) and not is_trainable(parent)
+    if parent is None or not has_forward(parent) or is_trainable(parent):
+        return False
+    own = set(map(id, backbone.parameters()))
+    return not own.issuperset(map(id, parent.parameters()))
 
 
 def layers(module: nn.Module, with_others: bool) -> Iterator[nn.Module]:

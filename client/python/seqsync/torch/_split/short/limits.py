@@ -56,8 +56,12 @@ class Limits:
         """Notes the tokens and the memory of a split `call`, whose inputs had these `sizes`."""
         self._latest_turn = next(_events)
         attended = max(call.attended_tokens, default=0)
-        self._counts.add(sizes, call.first_tokens, call.attended_tokens, call.group.size)
-        tokens = attended if may_skip_padding else max(attended, call.first_tokens)
+        # Only planned attention shows how many tokens come of pixels. Without it, the counted ones
+        # may be a small part of the call, such as a detector's queries.
+        are_unknown = call.has_split_pixels and attended <= call.group.size
+        first = 0 if are_unknown else call.first_tokens
+        self._counts.add(sizes, first, call.attended_tokens, call.group.size)
+        tokens = attended if may_skip_padding else max(attended, first)
         share = tokens / call.group.size
         # A whole call has no tiles, so its layers need the memory of all its tokens.
         share = min(share, call.runtime.tile_tokens or share)
