@@ -93,6 +93,25 @@ def hooks_that_average(job):
     job.log.sort()
 
 
+def copy_of_a_model_that_is_wrapped_first(job):
+    class Fresh(Net):
+        """No optimizer has shown this class to seqsync before its wrapper."""
+
+    torch.manual_seed(0)
+    model = DistributedDataParallel(Fresh())
+    job.watch(model.module)
+    job.optimizers[model] = torch.optim.SGD(model.parameters(), 0.1)
+    train(job, model)
+    average = copy.deepcopy(model.module)
+    assert vars(average).keys() == vars(Fresh()).keys()
+    with splitting():
+        validate(job, average)
+
+
+def test_a_copy_is_plain_and_takes_turns(launch):
+    launch(compare_all_lengths, [("DDP", copy_of_a_model_that_is_wrapped_first)])
+
+
 @pytest.mark.oldest
 def test_the_usual_calls(launch):
     cases = [("none", hooks_that_average), ("DDP", validation_teacher_and_backbone)]

@@ -20,6 +20,7 @@ from torch import nn
 
 from seqsync import _patches
 from seqsync.torch._core.context import Context
+from seqsync.torch._internals import compat
 from seqsync.torch._models import wrap
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.turns.adapter import TurnAdapter
@@ -117,4 +118,6 @@ def _is_method(value: object, module: nn.Module, name: str) -> bool:
     if not isinstance(value, types.MethodType):
         return False
     is_own = getattr(value.__self__, "__dict__", None) is vars(module)  # or that of its twin
-    return is_own and value.__func__ is getattr(type(module), name, None)
+    # finding.py may have replaced the method of the class after this one was bound.
+    classes = (type(module), nn.Module) if name == compat.CALL_METHOD else (type(module),)
+    return is_own and any(value.__func__ is getattr(x, name, None) for x in classes)
