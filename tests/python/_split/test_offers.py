@@ -549,3 +549,45 @@ def validation_of_a_detector(job):
 @thorough
 def test_few_queries_do_not_make_a_long_call_short(launch):
     launch(compare, 2, [("DDP", validation_of_a_detector)])
+
+
+class DroppingLayer(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.q, self.k, self.v = (nn.Linear(32, 32, bias=False) for _ in range(3))
+
+    def forward(self, x, values):
+        projected = self.q(x), self.k(x), self.v(values)
+        heads = [y.unflatten(-1, (2, 16)).transpose(1, 2) for y in projected]
+        y = nn.functional.scaled_dot_product_attention(*heads, dropout_p=0.5 * self.training)
+        return y.transpose(1, 2).flatten(2)
+
+
+class LinearInValues(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.ModuleList([DroppingLayer(), DroppingLayer()])
+
+    def forward(self, x, values):
+        return self.layers[0](x, values) + self.layers[1](x, values)
+
+
+@expecting(warning="attention dropout|repeats the call")
+def gradient_of_a_call_with_dropout(job):
+    """A linear function equals its gradient times its input, if both use the same masks."""
+    train(job, job.wrap())
+    model = frozen(job, LinearInValues)
+    x = torch.randn(1, 1100, 32)
+    values = torch.rand(1, 1100, 32, requires_grad=True)
+    if os.environ.get("SEQSYNC_SPLIT"):
+        with torch.random.fork_rng([]):
+            loss = model.train()(x, values).sum()
+            with pytest.raises(seqsync.Error, match="cannot repeat the dropout masks"):
+                torch.autograd.grad(loss, values)
+    loss = model.eval()(x, values).sum()
+    (grad,) = torch.autograd.grad(loss, values)
+    assert (grad * values).sum().item() == pytest.approx(loss.item(), rel=1e-4)
+
+
+def test_an_unsplit_backward_pass_refuses_other_dropout_masks(launch):
+    launch(compare_all_lengths, [("DDP", gradient_of_a_call_with_dropout)])

@@ -46,7 +46,11 @@ class Dropout:
 
     def __init__(self) -> None:
         self.used_local_rng = False  # in the latest forward pass
-        self.has_other_masks = False  # whether any mask has differed from that of one process
+        self.other_masks = 0  # how many masks have differed from those of one process
+
+    @property
+    def has_other_masks(self) -> bool:
+        return self.other_masks > 0
 
     def check_repeatable(self, jobs: Jobs) -> None:
         """Raises if the forward pass that ends here is a recomputation with other dropout."""

@@ -112,7 +112,7 @@ class Prepared:
         if options.dropout:
             # A checkpoint restores the random state, so its recomputation draws the same seed.
             options = dataclasses.replace(options, seed=streams.draw_seed())
-            step.dropout.has_other_masks = True
+            step.dropout.other_masks += 1
         step.count_call(layer, q.device)
 
         if not self._script_site:

@@ -299,7 +299,10 @@ class _Route:
         except (ObstacleError, failures.OtherBatchFailed):
             raise
         except Exception as error:
-            obstacle = failures.restart(state, error)
+            cause = failures.restart(state, error)
+            if cause is None:
+                raise
+            obstacle = cause
         is_lasting = state.is_obstacle_lasting or not model.can_restart()
         model.obstacles.add(self._module, obstacle, is_lasting)
         raise ObstacleError(str(obstacle), obstacle.inside)

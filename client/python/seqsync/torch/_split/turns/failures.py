@@ -40,20 +40,21 @@ class CannotUndoError(UnsupportedError):
     """Says that a pass has changed something for good, so its call cannot begin again."""
 
 
-def restart(state: CallState, error: Exception) -> ObstacleError:
+def restart(state: CallState, error: Exception) -> ObstacleError | None:
     """Readies the group to make a failed call without turns, and returns why it must. Collective.
 
-    It raises `error` if the call cannot begin again.
+    It returns None if the call cannot begin again, and the caller raises `error`. Raised here, the
+    error would form a reference cycle with this frame and keep the activations alive.
     """
     rewind, state.rewind = state.rewind, None
     if rewind is None:
-        raise error
+        return None
     runtime = state.model.runtime
     remote_cause = runtime.jobs.current.session.remote_cause
     is_stopped = state.obstacle is not None or f": {StoppedTurn.__name__}: " in remote_cause
     has_lost_rank = isinstance(error, Error) and error.code in _LOST and not remote_cause
     if has_lost_rank or not (state.offer or is_stopped):
-        raise error
+        return None
 
     state.model.abort(error, may_restart=True)
     free_activations(error)
@@ -62,7 +63,7 @@ def restart(state: CallState, error: Exception) -> ObstacleError:
     own = state.obstacle, cause, isinstance(error, CannotUndoError)
     found, causes, are_final = zip(*runtime.group.objects(own), strict=True)
     if any(are_final):
-        raise error
+        return None
     if obstacle := next(filter(None, found), None):
         return ObstacleError(obstacle)
     cause = next(filter(None, causes), remote_cause)

@@ -96,6 +96,8 @@ class CallInTurns:
         self._line = model.line
         self._is_alone = not plan.sizes  # its further passes need no other rank
         self.is_optional = state.offer is not None and not model.communicates  # for those ranks
+        self._masks_before = request.runtime.dropout.other_masks
+        self._has_other_masks = False  # known once the call has returned
         self._follow(plan)
         self._unstarted = self._turns.copy()
         self._due: list[Passes] = []  # for a backward pass, the next one last
@@ -269,6 +271,7 @@ class CallInTurns:
     def _give_to_script(self) -> tuple[Any, bool]:
         """Applies this rank's own pass. Returns its value, and whether that needs a gradient."""
         request = self._request
+        self._has_other_masks = request.runtime.dropout.other_masks > self._masks_before
         outcome, self._outcome = self._outcome, None
         assert outcome
         with torch.set_grad_enabled(request.has_gradients):
@@ -443,12 +446,22 @@ class CallInTurns:
                 reason = self._try_to_serve(grads, only)
             if reason is None:
                 return
+            self._check_repeatable_whole(reason)
             what = f"the backward pass of the call at {self._line}"
             self.model.warn_of_whole(f"{what} runs unsplit, since {reason}")
             self._is_alone = True
             self._follow(plan_for_one_rank(self._request))
             self._due = self._turns.copy()
         self._serve(grads, only, is_last=False)
+
+    def _check_repeatable_whole(self, reason: str) -> None:
+        """Raises if an unsplit repeat would differentiate other dropout masks than the call had."""
+        if self._has_other_masks:
+            raise UnsupportedError(
+                f"the backward pass of the call at {self._line} must run unsplit, since {reason}. "
+                "It cannot repeat the dropout masks of the split call; set that model's dropout "
+                "to 0, or use a plain backward() on all ranks"
+            )
 
     def _try_to_serve(self, grads: Grads, only: list[int] | None) -> str | None:
         """Runs all backward passes. If one fails, it undoes them and returns the reason."""
@@ -463,6 +476,8 @@ class CallInTurns:
                 return None
             except Exception as error:
                 obstacle = failures.restart(self.state, error)
+                if obstacle is None:
+                    raise
             finally:
                 self.state.rewind = None
             for p in weights:
@@ -514,6 +529,7 @@ class CallInTurns:
         derivative = Derivative(grads, list(weights), inputs, wish.creates_graph)
         request = self._request.with_derivative(derivative)
         if self.is_optional:  # split attention has no second derivative
+            self._check_repeatable_whole("the script uses torch.autograd.grad or create_graph")
             self.model.warn_of_whole(f"torch.autograd.grad repeats the call at {self._line} whole")
             plan, number = plan_for_one_rank(request), self._number
         else:
