@@ -13,6 +13,7 @@ import copy
 import functools
 import importlib.util
 import inspect
+import os
 import signal
 import sys
 import threading
@@ -134,6 +135,34 @@ def signal_handler(number: int, notice: Callable[[], None]) -> Iterator[None]:
         if not is_finalizing() and signal.getsignal(number) is handler:
             with contextlib.suppress(ValueError):  # another thread has collected a generator
                 signal.signal(number, original)
+
+
+def log_records(handle: Function) -> Patch:
+    """Sends each record through `handle`, since a filter would serve only one logger."""
+    import logging
+
+    return patched(logging.Logger, "handle", _around(logging.Logger.handle, handle))
+
+
+@contextlib.contextmanager
+def file_writes(notice: Callable[[], None]) -> Iterator[None]:
+    """Calls `notice` before `torch.save`, and before a file is opened for writing.
+
+    An audit hook could never be removed, and would slow down every `id()` of the process.
+    """
+
+    def open_file(original: Function, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        if not isinstance(file, int) and file != os.devnull and set(mode) & set("wax+"):
+            notice()
+        return original(file, mode, *args, **kwargs)
+
+    builtins, io, torch = (sys.modules[name] for name in ("builtins", "io", "torch"))
+    with (
+        patched(builtins, "open", _around(builtins.open, open_file)),
+        patched(io, "open", _around(io.open, open_file)),
+        patched(torch, "save", _after(notice, torch.save)),
+    ):
+        yield
 
 
 def handed_work(adapt: Callable[[Function], Function]) -> None:

@@ -1,12 +1,18 @@
 """A relay and a replay run on mock GPUs for every commit. gpu/test_turns_in_call.py has more."""
 
+import os
+from unittest import mock
+
 import pytest
+import torch
+import torch.distributed as dist
 from gpu.test_turns_in_call import compare_on_gpus
 from torch import nn
+from turns.support import set_variable
 
 from _split import test_offers
 from _split.short import threshold
-from _split.support import WIDTH, Block, Net, error, expecting
+from _split.support import PROBES, WIDTH, Block, Net, error, expecting
 
 pytestmark = pytest.mark.slow
 
@@ -55,3 +61,45 @@ def offered_calls(job):
 def test_offered_calls(gpus, tmp_path):
     cases = [("none", test_offers.hooks_that_average), ("DDP", sync_batch_norm)]
     gpus(compare_on_gpus, tmp_path, 2, [*cases, ("DDP", offered_calls)])
+
+
+def with_gradients_on_the_host(folder):
+    loops = test_offers.steps_in_hooks, test_offers.hooks_that_average
+    loops += (test_offers.failure_in_a_backward_pass,)
+    with mock.patch("seqsync.torch._split.backward.parking._KEPT_BYTES", 0), threshold("0"):
+        compare_on_gpus(folder, 2, [("none", loop) for loop in loops])
+
+
+def peak_with_steps_in_hooks(folder):
+    """Returns it as a share of the weights' size."""
+    dist.init_process_group(
+        "nccl", f"file://{folder}/store", rank=int(os.environ["RANK"]), world_size=2
+    )
+    set_variable(2)
+    model = Net(layers=0)
+    model.first, model.last = nn.Linear(WIDTH, 4096), nn.Linear(4096, WIDTH)
+    with torch.device("cuda"):
+        model.blocks.extend(nn.Sequential(nn.Linear(4096, 4096), nn.GELU()) for _ in range(24))
+    optimizers = {p: torch.optim.SGD([p], 0.0) for p in model.cuda().parameters()}
+
+    def step(p):
+        optimizers[p].step()
+        p.grad = None
+
+    for p in optimizers:
+        p.register_post_accumulate_grad_hook(step)
+    loss = model(torch.zeros(1, 64, WIDTH, device="cuda")).sum()
+    torch.cuda.reset_peak_memory_stats()
+    loss.backward()
+    assert PROBES["passes"] > 1
+    return torch.cuda.max_memory_allocated() / sum(p.nbytes for p in optimizers)
+
+
+@pytest.mark.thorough
+def test_large_gradients_wait_on_the_host(gpus, tmp_path):
+    gpus(with_gradients_on_the_host, tmp_path)
+
+
+@pytest.mark.thorough
+def test_an_optimizer_in_hooks_still_saves_memory(gpus, tmp_path):
+    assert max(gpus(peak_with_steps_in_hooks, tmp_path, env={"MOCK_GPU_WITHOUT_VALUES": "1"})) < 1.5

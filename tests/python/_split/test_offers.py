@@ -3,9 +3,12 @@
 import contextlib
 import copy
 import dataclasses
+import io
+import logging
 import os
 import queue
 import random
+import tempfile
 import types
 from unittest import mock
 
@@ -16,6 +19,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 from turns.support import launch as launch
+from turns.support import with_deepspeed as with_deepspeed
 from versions import has, needs
 
 import seqsync.torch
@@ -572,22 +576,103 @@ class LinearInValues(nn.Module):
         return self.layers[0](x, values) + self.layers[1](x, values)
 
 
-@expecting(warning="attention dropout|repeats the call")
-def gradient_of_a_call_with_dropout(job):
+def assert_gradient_has_the_same_masks(job, ranks):
     """A linear function equals its gradient times its input, if both use the same masks."""
-    train(job, job.wrap())
-    model = frozen(job, LinearInValues)
-    x = torch.randn(1, 1100, 32)
+    model = frozen(job, LinearInValues).train()
     values = torch.rand(1, 1100, 32, requires_grad=True)
-    if os.environ.get("SEQSYNC_SPLIT"):
-        with torch.random.fork_rng([]):
-            loss = model.train()(x, values).sum()
-            with pytest.raises(seqsync.Error, match="cannot repeat the dropout masks"):
-                torch.autograd.grad(loss, values)
-    loss = model.eval()(x, values).sum()
-    (grad,) = torch.autograd.grad(loss, values)
-    assert (grad * values).sum().item() == pytest.approx(loss.item(), rel=1e-4)
+    loss = model(torch.randn(1, 1100, 32), values).sum()
+    if job.rank in ranks:
+        (grad,) = torch.autograd.grad(loss, values)
+        assert (grad * values).sum().item() == pytest.approx(loss.item(), rel=1e-4)
+    dist.barrier()
+    return loss.item()
 
 
-def test_an_unsplit_backward_pass_refuses_other_dropout_masks(launch):
-    launch(compare_all_lengths, [("DDP", gradient_of_a_call_with_dropout)])
+@expecting(warning="attention dropout|set SEQSYNC_SPLIT_CALLS=all")
+def gradient_with_attention_dropout(job):
+    train(job, job.wrap())
+    job.log.append(assert_gradient_has_the_same_masks(job, [0]))
+    with torch.random.fork_rng([]), mock.patch.dict(os.environ, SEQSYNC_SPLIT_CALLS="all"):
+        assert_gradient_has_the_same_masks(job, [0, 1])
+
+
+@expecting(whole=True, warning="repeats the call")
+def gradient_with_large_masks(job):
+    train(job, job.wrap())
+    x = job.batch().requires_grad_()
+    with mock.patch("seqsync.torch._sharded.rules.random.DRAWN_MAX", 10), splitting():
+        score = frozen(job).train()(x).std()
+    job.log.append(torch.autograd.grad(score, x)[0].norm().item())
+
+
+def test_a_backward_pass_has_the_dropout_masks_of_its_call(launch):
+    loops = gradient_with_attention_dropout, gradient_with_large_masks
+    launch(compare_all_lengths, [("DDP", loop) for loop in loops])
+
+
+class Talking(Net):
+    def forward(self, x, file=None):
+        y = super().forward(x)
+        print(y.std().item())
+        logging.getLogger("model").info("%f", y.max())
+        if file:
+            with open(file, "a") as stream:
+                print(y.min().item(), file=stream)
+        return y
+
+
+def model_that_writes(job):
+    model = job.wrap(Talking)
+    logger = logging.getLogger("model")
+    logger.setLevel(logging.INFO)
+    with contextlib.redirect_stdout(io.StringIO()) as text, tempfile.NamedTemporaryFile() as file:
+        logger.handlers = [logging.StreamHandler(text)]
+        job.train(model, lambda x, step: job.gathered(error(model(x), x), step), steps=2)
+        validate(job, model)
+        job.log += map(float, text.getvalue().split())
+        with torch.no_grad():
+            model(job.batch(), file.name)
+        job.log += map(float, file.read().split())
+
+
+def test_a_model_prints_logs_and_writes_once(launch):
+    launch(compare_all_lengths, [("DDP", model_that_writes)])
+
+
+@expecting(whole=True, warning="the hook on first.weight would see partial gradients")
+def hooks_in_zero(job):
+    engine = job.wrap()
+    norms = []
+
+    def clip(grad):
+        norms.append(grad.norm().item())
+        return grad.clamp(-0.01, 0.01)
+
+    engine.module.last.weight.register_hook(clip)
+    with splitting():
+        train(job, engine, steps=2)
+    engine.module.first.weight.register_post_accumulate_grad_hook(lambda _: norms.append(1))
+    train(job, engine)
+    job.log += norms
+
+
+@thorough
+def test_hooks_on_weights_under_zero(launch, with_deepspeed):
+    launch(compare_all_lengths, [("ZeRO-1", hooks_in_zero), ("ZeRO-2", hooks_in_zero)])
+
+
+class ReturningWeight(Net):
+    def forward(self, x):
+        return super().forward(x), self.last.bias
+
+
+def leaf_among_outputs(job):
+    model = job.wrap(ReturningWeight)
+    job.nets[0].last.register_full_backward_hook(lambda *_: None)
+    job.train(model, lambda x, _: error(*model(x)), steps=1)
+    with torch.no_grad(), splitting():
+        job.log.append(error(*model(job.batch())).item())
+
+
+def test_a_call_without_gradients_has_no_backward_pass(launch):
+    launch(compare_all_lengths, [("DDP", leaf_among_outputs)])

@@ -459,7 +459,7 @@ def accumulation_hooks(parameter: Tensor) -> list[Any]:
     handle: Any = node.register_hook(print)  # it leads to the table of all
     with handle:
         on_node = [hook for key, hook in handle.hooks_dict_ref().items() if key != handle.id]
-    return [*on_node, *(parameter._post_accumulate_grad_hooks or {}).values()]
+    return [*on_node, *hooks_after_accumulation(parameter)]
 
 
 def gradient_hook_tables(parameter: Tensor, with_node: bool) -> list[dict[int, Any]]:
@@ -475,10 +475,15 @@ def gradient_hook_tables(parameter: Tensor, with_node: bool) -> list[dict[int, A
     return list(filter(None, tables))
 
 
+def hooks_after_accumulation(parameter: Tensor) -> list[Any]:
+    """Those of `register_post_accumulate_grad_hook`."""
+    return list((parameter._post_accumulate_grad_hooks or {}).values())
+
+
 def run_accumulation_hooks(parameter: Tensor) -> None:
     """Calls those of `register_post_accumulate_grad_hook`, as FSDP2 does for a shard."""
     with torch.no_grad():
-        for hook in list((parameter._post_accumulate_grad_hooks or {}).values()):
+        for hook in hooks_after_accumulation(parameter):
             hook(parameter)
 
 

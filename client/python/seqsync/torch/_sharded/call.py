@@ -73,6 +73,7 @@ class RunningTurn(NamedTuple):
     is_split: bool  # or else it is the pass of the short calls, which run whole
     needs_padding: bool  # the script may read the outputs at padded positions
     may_run_whole: bool  # so an error is better than a warning of other results
+    needs_plain_masks: bool  # of dropout, since an unsplit pass may have to repeat this one
 
 
 class _Running(threading.local):

@@ -78,6 +78,7 @@ class OfferTerms(NamedTuple):
     """Describes a call that other ranks need not make. See Note [Offers] in calls/offers.py."""
 
     is_in_trainer: bool
+    is_common: bool  # the user or a trainer says that all ranks make it, and its backward pass
     is_checkpointed: bool  # it is the first run or the recomputation of a reentrant checkpoint
     kind: object  # after a backward pass, calls of this kind count as training; None if never
 

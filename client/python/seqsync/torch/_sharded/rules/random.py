@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch._core import streams
-from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import SplitTensor, from_local, is_split, to_local
@@ -49,8 +49,7 @@ def dropout(op: Op) -> object:
     is_training = op.get(2, "training", op.kwargs.get("train", True))
     if not p or not is_training:
         return x
-    unlike = op.call.unlike_gpus
-    if x.numel() > (min(DRAWN_MAX, unlike.elements) if unlike else DRAWN_MAX):
+    if not _is_drawn_whole(op.call, x):
         with per_rank_stream(op.call, x.device):
             local = F.dropout(x.local, p, inplace=op.writes)
     elif x.device.type == "cuda" and not op.writes and p < 1:
@@ -61,6 +60,12 @@ def dropout(op: Op) -> object:
         scales = _own_rows(F.dropout(_empty_whole(x).fill_(1), p, inplace=True), x)
         local = x.local.mul_(scales) if op.writes else x.local * scales
     return x if op.writes else from_local(op.call, local, x.axes, x.placement)
+
+
+def _is_drawn_whole(call: SplitCall, x: Tensor) -> bool:
+    if call.unlike_gpus and x.numel() > call.unlike_gpus.elements:
+        return False
+    return x.numel() <= DRAWN_MAX or bool(running.turn and running.turn.needs_plain_masks)
 
 
 def _own_rows(mask: Tensor, x: SplitTensor) -> Tensor:

@@ -6,6 +6,7 @@ The files:
     gradients.py        divides the gradients, and protects them from the script's `zero_grad`
     local_gradients.py  gives a rank its own gradients, if it uses them before their average
     weight_hooks.py     runs the script's hooks on weights once
+    parking.py          keeps gradients away from their weights for a while
     reducers.py         has DDP, FSDP2 and ZeRO average the gradients of all turns
     fsdp1_reducer.py    does so for FSDP1, and says which of its options rule turns out
     fsdp1_turns.py      runs the passes of a turn inside FSDP1

@@ -21,12 +21,11 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import source_line
+from seqsync.torch._split.backward import parking
 from seqsync.torch._split.state.weight_access import GradientUse
 from seqsync.torch._transport.group import Group
 
-_KEPT_BYTES = 1 << 28  # larger gradients wait in host memory during a turn
 _BUCKET_ELEMENTS = 1 << 23
 
 
@@ -124,56 +123,38 @@ def summed_on_owner(
     group: Group, is_owner: bool, find_weights: Callable[[], list[Tensor]]
 ) -> Iterator[None]:
     """Surrounds the backward pass of a turn, whose gradients only its owner keeps. Collective."""
-    with ParkedGradients(find_weights()):
+    with parking.ParkedGradients(find_weights()):
         yield
         # The pass may have shown further weights, and also an activation with `requires_grad_()`.
         _sum_on_owner(group, is_owner, [p for p in find_weights() if isinstance(p, nn.Parameter)])
 
 
 def _sum_on_owner(group: Group, is_owner: bool, weights: Sequence[Tensor]) -> None:
-    by_rank = group.objects([_has_dense_gradient(p) for p in weights])
+    by_rank = group.objects([parking.has_dense_gradient(p) for p in weights])
     reached = [p for p, *flags in zip(weights, *by_rank, strict=True) if any(flags)]
     for bucket in _buckets(reached):
-        grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in bucket]
-        total = group.mean(torch.cat([grad.flatten() for grad in grads])) * group.size
-        sums = total.split([grad.numel() for grad in grads])
-        for p, grad, part in zip(bucket, grads, sums, strict=True):
-            p.grad = grad.copy_(part.view(grad.shape)) if is_owner else None
+        grads = list(map(_gradient_on_device, bucket))
+        _sum_in_place(group, grads)
+        for p, grad in zip(bucket, grads, strict=True):
+            parking.set_gradient(p, grad if is_owner else None)
 
 
-def _has_dense_gradient(p: Tensor) -> bool:
-    return p.grad is not None and p.grad.layout == torch.strided
+def _gradient_on_device(p: Tensor) -> Tensor:
+    grad = parking.gradient_of(p)
+    return torch.zeros_like(p) if grad is None else grad.to(p.device)
 
 
-class ParkedGradients:
-    """Takes the gradients away from some weights for a block, and then adds the new ones to them.
-
-    They stay the same tensors, since they may be views of a buffer that the script averages.
-    """
-
-    def __init__(self, weights: Sequence[Tensor]) -> None:
-        self._parked: dict[int, tuple[Tensor, Tensor, torch.device]] = {}
-        weights = list(filter(_has_dense_gradient, weights))
-        are_large = sum(p.nbytes for p in weights) > _KEPT_BYTES
-        for p in weights:
-            grad, p.grad = p.grad, None
-            assert grad is not None
-            self._parked[id(p)] = p, grad, grad.device
-            if are_large and compat.owns_storage(grad):
-                grad.data = grad.data.cpu()
-
-    def __enter__(self) -> ParkedGradients:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        for p, _grad, _device in list(self._parked.values()):
-            self.restore(p)
-
-    def restore(self, p: Tensor) -> None:
-        if id(p) in self._parked:
-            _, grad, device = self._parked.pop(id(p))
-            grad.data = grad.data.to(device)
-            p.grad = grad if p.grad is None else grad.add_(p.grad)
+def _sum_in_place(group: Group, grads: Sequence[Tensor]) -> None:
+    """Sums a large gradient in blocks of rows, since a sum makes several copies in float32."""
+    blocks = [
+        block
+        for grad in map(torch.atleast_1d, grads)
+        for block in grad.chunk(1 + grad.numel() // _BUCKET_ELEMENTS)
+    ]
+    for bucket in _buckets(blocks):
+        total = group.mean(torch.cat([x.flatten() for x in bucket])) * group.size
+        for x, part in zip(bucket, total.split([x.numel() for x in bucket]), strict=True):
+            x.copy_(part.view(x.shape))
 
 
 def _buckets(weights: Sequence[Tensor]) -> Iterator[list[Tensor]]:

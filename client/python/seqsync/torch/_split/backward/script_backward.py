@@ -150,7 +150,8 @@ def _postpones_hooks(model: WatchedModel, calls: list[CallInTurns]) -> bool:
 def _postponing_hooks(models: list[WatchedModel]) -> contextlib.ExitStack:
     stack = contextlib.ExitStack()
     if unsharded := [each for x in models if not x.gathers for each in x.hooked]:
-        stack.enter_context(weight_hooks.postponed(unsharded))
+        may_free = not any(x.reducer.must_be_called for x in models)  # DDP keeps its buckets
+        stack.enter_context(weight_hooks.postponed(unsharded, may_free))
     for model in models:
         if model.gathers:
             stack.enter_context(weight_hooks.postponed_in_fsdp(model.hooked))

@@ -5,6 +5,9 @@
 The hooks are muted while turns run, and each turn's gradients are summed on its owner. At the end
 of the script's backward pass, autograd gets each weight's sum, and runs the hooks as usual. Their
 order is fixed, since they may begin collectives with a group that has run whole.
+
+ZeRO takes each turn's gradients away at once. There, `register_hook` sees the owner's whole
+gradient in its turn, and only the owner keeps what it does to the script's variables.
 """
 
 from __future__ import annotations
@@ -15,10 +18,15 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.torch._internals import compat
 from seqsync.torch._models.hooks import is_of_script
-from seqsync.torch._split.backward.local_gradients import ParkedGradients
+from seqsync.torch._split.backward import parking
+from seqsync.torch._split.backward.parking import ParkedGradients
+
+_ZERO = "seqsync.", "deepspeed.", "colossalai.", "torch.", "peft."
+_with_kept_gradient = WeakIdKeyDictionary()  # the weights whose hooks have left them one; a set
 
 
 class HookedWeight(NamedTuple):
@@ -37,6 +45,20 @@ def find(weights: Iterable[Tensor], with_nodes: bool) -> list[HookedWeight]:
             if any(_is_of_script(hook) for table in tables for hook in table.values()):
                 found.append(HookedWeight(p, tables))
     return found
+
+
+def on_gradients(module: nn.Module) -> list[object]:
+    """Returns the functions that the script has given to `register_hook` of a weight."""
+    hooks = (hook for p in module.parameters() for hook in compat.hooks_of(p))
+    return [hook for hook in hooks if is_of_script(hook, _ZERO)]
+
+
+def obstacle_in_zero(module: nn.Module) -> str | None:
+    """Returns the reason if a hook reads `.grad`, of which a turn has only this rank's part."""
+    for name, p in module.named_parameters() if torch.is_grad_enabled() else ():
+        if any(is_of_script(hook, _ZERO) for hook in compat.hooks_after_accumulation(p)):
+            return f"under ZeRO, the hook on {name} would see partial gradients; use register_hook"
+    return None
 
 
 def _is_of_script(hook: object) -> bool:
@@ -65,22 +87,33 @@ def muted(
 
 
 @contextlib.contextmanager
-def postponed(hooked: Sequence[HookedWeight]) -> Iterator[None]:
-    """Surrounds the script's backward pass, and runs the hooks at its end."""
+def postponed(hooked: Sequence[HookedWeight], may_free: bool) -> Iterator[None]:
+    """Surrounds the script's backward pass, and runs the hooks at its end.
+
+    With `may_free`, a hook may step the optimizer, so that the GPU never has all gradients. They
+    then wait in host memory, until the hooks are seen to keep them.
+    """
     weights = list({id(p): p for p, _ in hooked}.values())
+    freed = [p for p in weights if may_free and _may_be_freed(p)]
     with ParkedGradients(weights) as earlier:
-        with muted(hooked):
+        with muted(hooked), parking.offloading(freed):
             yield
-        with torch.enable_grad():
-            apply = compat.raw_apply(_Delivery)
-            roots = [apply(p, earlier) for p in weights if p.grad is not None]
-        for p in weights:
-            if p.grad is None:
-                earlier.restore(p)
-            else:
-                p.grad = None
+            reached = [p for p in weights if parking.gradient_of(p) is not None]
+            with torch.enable_grad():
+                roots = [compat.raw_apply(_Delivery)(p, earlier) for p in reached]
+            others = [p for p in weights if parking.gradient_of(p) is None]
+            parking.drop_gradients(reached)
+        for p in others:
+            earlier.restore(p)
         if roots:  # in one pass, since a hook may queue work for the end of that pass
             torch.autograd.backward(roots)
+    for p in freed:
+        if p.grad is not None:
+            _with_kept_gradient[p] = None
+
+
+def _may_be_freed(p: Tensor) -> bool:
+    return bool(compat.hooks_after_accumulation(p)) and p not in _with_kept_gradient
 
 
 class _Delivery(torch.autograd.Function):
@@ -88,14 +121,14 @@ class _Delivery(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, p: Tensor, earlier: ParkedGradients) -> Tensor:
-        ctx.parts = p, p.grad, earlier
+        ctx.parts = p, parking.gradient_of(p), earlier
         return p.new_zeros((), dtype=torch.float32)
 
     @staticmethod
     def backward(ctx: Any, *_: Tensor) -> tuple[Tensor, None]:
         p, grad, earlier = vars(ctx).pop("parts")
         earlier.restore(p)  # only now, so that the GPU never has two sets of gradients
-        return grad, None
+        return grad.to(p.device), None
 
 
 @contextlib.contextmanager

@@ -20,6 +20,7 @@ from seqsync.torch._models.sending.packing import Packed
 from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._sharded.call import source_line
+from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.calls import obstacles, watched
 from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
 from seqsync.torch._split.calls.rule import TrainerStep
@@ -112,6 +113,8 @@ def _packed_arguments(model: WatchedModel, module: nn.Module, inputs: Inputs) ->
     obstacle = model.obstacles.expected(module)
     if reason := model.reducer.obstacle(bool(model.runtime.tile_tokens)):
         obstacle = ObstacleError(reason, Inside.NOTHING)
+    if model.reducer.communicates and (reason := weight_hooks.obstacle_in_zero(module)):
+        obstacle = ObstacleError(reason, Inside.NOTHING)
     if obstacle is None:
         try:
             return request.pack_arguments(inputs, streams.device_of(model.runtime.device))
@@ -180,8 +183,9 @@ def _agree(
     state.rewind = model.rewinder() if model.can_restart() else None
     changing = model.changing.get(module)
     fsdp1_call = model.reducer.fsdp1_call()
+    hooks = weight_hooks.on_gradients(module) if model.reducer.communicates else []
     saved = request.Request(
-        runtime, module, method, inputs, arguments, changing, state.offer, fsdp1_call
+        runtime, module, method, inputs, arguments, changing, state.offer, fsdp1_call, hooks
     )
     _check_weights(model, saved)
     saved.needs_padding = not (step and step.reads_only_loss)

@@ -176,12 +176,13 @@ class _Route:
         is_root = self._module is model.module
         is_reentrant = compat.in_backward() or compat.in_custom_function(None)
         is_checkpointed = is_reentrant and is_root and can_restart
-        self._state.offer = OfferTerms(self._step is not None, is_checkpointed, kind)
+        is_trainers_own = self._step is not None and not self._is_layer
+        is_common = model.run.calls() == "all" or (is_trainers_own and not model.is_found)
+        self._state.offer = OfferTerms(self._step is not None, is_common, is_checkpointed, kind)
         if obstacle := self._obstacle_around():
             return (yield from self._run_as_script(obstacle))
         reason = model.why_no_offers
-        is_trainers_own = self._step is not None and not self._is_layer
-        if not (can_restart or is_trainers_own or model.run.calls() == "all"):
+        if not (can_restart or is_trainers_own or is_common):
             reason = _NEEDS_VARIABLE
         if is_reentrant and not is_checkpointed:
             reason = obstacles.CHECKPOINTED
@@ -227,9 +228,12 @@ class _Route:
         """Runs the call whole. If memory runs out, it is offered again to the late ranks."""
         restore_streams = streams.snapshot(device_of(self._module, ()))
         saved = SavedState(Reach(self._module, self._inputs.values()), set())
+        writes = saved.unsaved_writes(self._inputs)
         try:
             return (yield from self._run_whole())
         except torch.cuda.OutOfMemoryError as error:
+            if writes is None or saved.unsaved_writes(self._inputs) != writes:
+                raise
             failures.free_activations(error)
             if self._model.offer(self._module, True, offers.LONG_WAIT_SECONDS).why_alone:
                 raise

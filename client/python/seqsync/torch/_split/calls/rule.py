@@ -1,4 +1,4 @@
-"""Decides, without communication, whether a call waits for the other ranks or is offered to them.
+"""Decides whether a call waits for the other ranks or is offered to them.
 
 Note [Which calls take turns]
 A long call of an outermost module with a stack of layers takes turns if all ranks of its group make

@@ -373,7 +373,7 @@ class WatchedModel:
     def expects_wait(self) -> bool:
         """Returns whether the next call is likely to end in a replay, or would be faster in one."""
         if self.holds.are_slow():
-            self._report_replay(f"the code after the call at {self.line} outlasts a forward pass")
+            self.report_replay(f"the code after the call at {self.line} outlasts a forward pass")
             return True
         # In a relay, a rank computes gradients inside its call, and forward passes after it.
         if self._reads_early or threads.has_flop_counter():
@@ -385,7 +385,7 @@ class WatchedModel:
     def note_wait(self, cause: str) -> None:
         """Notes that the script has needed the other ranks before its backward pass ended."""
         self._has_waited = True
-        self._report_replay(f"{cause} comes between its call and the end of backward()")
+        self.report_replay(f"{cause} comes between its call and the end of backward()")
 
     def note_early_read(self, line: str) -> None:
         """Has all later calls replayed, since `line` has seen the gradients of an earlier turn."""
@@ -397,7 +397,8 @@ class WatchedModel:
         self._had_waited = self._has_waited
         self._has_waited = False
 
-    def _report_replay(self, reason: str) -> None:
+    def report_replay(self, reason: str) -> None:
+        """Logs the cost of a replay once, with its `reason`."""
         if self._has_reported_replay:
             return
         self._has_reported_replay = True
@@ -422,14 +423,16 @@ class WatchedModel:
         size = torch.distributed.get_world_size() if needs_all_groups else self.run.size()
         return offers.offer(kind, size, needs_turns, seconds, line)
 
-    def offer_backward(self, number: int, line: str) -> offers.OfferResult:
+    def offer_backward(
+        self, number: int, line: str, reason: Meeting = Meeting.BACKWARD
+    ) -> offers.OfferResult:
         """Offers the backward pass of the call `number`, which the script has made at `line`."""
-        kind = f"{self.runtime.jobs.name} backward"
+        kind = f"{self.runtime.jobs.name} {reason.name}"
         size = self.runtime.group.size
         result = offers.offer(kind, size, False, offers.LONG_WAIT_SECONDS, line)
         if result.why_alone:
             return result
-        if len({row[0] for row in self.meet(Meeting.BACKWARD, 0, number)}) > 1:
+        if len({row[0] for row in self.meet(reason, 0, number)}) > 1:
             return offers.OfferResult("they are in that of another call")
         return result
 

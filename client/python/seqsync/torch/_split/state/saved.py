@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import pickle
+import weakref
 import zlib
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -25,6 +26,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.errors import UnsupportedError
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.sending import contents, own_device, snapshot
 from seqsync.torch._models.sending.contents import Edit, Key
@@ -83,6 +85,7 @@ class SavedState:
             self._constants |= {
                 k: x for k, x in reach.unsent.items() if _is_copied(x, weights, True)
             }
+        self._unsent = [weakref.ref(x) for x in reach.unsent.values()]
         reach.objects = {}  # some have a graph
         reach.unsent = {}
         self._add_weights(changing or set())
@@ -112,6 +115,14 @@ class SavedState:
         if is_first_call and sum(x.nbytes for x in self._weights.values()) <= _COPIED_WEIGHT_BYTES:
             copied |= self._weights
         return {path: x.detach().to("cpu", copy=True) for path, x in copied.items()}
+
+    def unsaved_writes(self, inputs: object) -> list[int] | None:
+        """Counts the writes that `restore` cannot undo, or returns None if PyTorch hides them."""
+        unsent = (x for reference in self._unsent if (x := reference()) is not None)
+        large = [*self._constants.values(), *unsent, *self._weights.values()]
+        if any(x.is_inference() for x in large):
+            return None
+        return list(map(compat.write_count, (*large, *tensors_of([inputs]).values())))
 
     def restore(self) -> None:
         """Undoes what a failed call outside a turn has done to the saved objects."""

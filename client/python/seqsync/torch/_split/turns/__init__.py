@@ -13,6 +13,7 @@ Read the first three files first:
     failures.py         decides who raises if a turn runs out of memory
     signals.py          postpones signal handlers until all ranks can run them
     other_draws.py      keeps this rank's random streams for its other threads
+    writes.py           keeps the model's prints, logs and files from being written in each turn
     threads.py          runs the later turns on a thread of their own
     flop_counter.py     lets one rank alone count its FLOPs
     heap.py             on CPUs, frees the memory that the heap of a thread keeps

@@ -40,7 +40,7 @@ from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.tokens import sizes_of
 from seqsync.torch._split.state.large.lending import Lender
-from seqsync.torch._split.turns import new_memory
+from seqsync.torch._split.turns import new_memory, writes
 from seqsync.torch._split.turns.operands import Operands
 from seqsync.torch._split.turns.request import Derivative, Request, containers_in
 from seqsync.torch._split.turns.threads import default_dtype, uncounted
@@ -105,11 +105,17 @@ class Passes:
         group = self._runtime.group if self._all_take_part else None
         timeout = self._runtime.jobs.current.session.step_timeout
         request.state.large.lender = Lender(self.owner, group, timeout)
-        options = self.is_split, request.needs_padding, request.is_unknown
+        options = (
+            self.is_split,
+            request.needs_padding,
+            request.is_unknown,
+            request.needs_plain_masks,
+        )
         turn = RunningTurn(request.module, self._model.line, *options)
         with (
             weight_hooks.muted(self._model.hooked if self.mutes_hooks else ()),
             self._state.running_pass(phase, turn),
+            self._writing_once(phase),
             request.trainable_as_at_call(),
             self._inside_fsdp1(phase),
             compat.outside_ddp(),
@@ -117,6 +123,17 @@ class Passes:
             naming_owner(self._runtime.group, self.owner),
         ):
             yield
+
+    def _writing_once(self, phase: Phase) -> contextlib.ExitStack:
+        """Returns a block in which the model prints and writes only what the plain run does."""
+        is_forward = phase is Phase.FORWARD
+        stack = contextlib.ExitStack()
+        if not self.is_own or (is_forward and self._request.has_run):
+            stack.enter_context(writes.muted())
+        if is_forward and self._request.is_unknown and self._state.rewind:
+            stack.enter_context(writes.stopping_at_files(self._state))
+        self._request.has_run |= self.is_own
+        return stack
 
     def _inside_fsdp1(self, phase: Phase) -> contextlib.AbstractContextManager[None]:
         call = self._request.fsdp1_call
@@ -300,10 +317,12 @@ class Passes:
         has_hooks = any(map(_has_backward_hooks, self._request.modules))
         has_hooks |= self._model.has_tensor_hooks
         runs_backward |= any(flag for (flag,) in self._group.numbers(has_hooks))
+        runs_backward &= self._request.has_gradients  # a leaf among the outputs may still need one
         if runs_backward and graph.outputs.handles and not self._model.communicates:
             with (
                 self._in_backward(),
                 uncounted(),
+                writes.muted(),
                 self._request.state.installed(graph.state),
                 gradients.at_leaves(lambda leaf, grad: None),
                 compat.without_accumulation_hooks(self._model.weights()),

@@ -30,7 +30,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Between, EarlyGradients, Grads
-from seqsync.torch._split.backward.local_gradients import ParkedGradients
+from seqsync.torch._split.backward.parking import ParkedGradients, drop_gradients
 from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
 from seqsync.torch._split.calls.watched import Meeting, WatchedModel
 from seqsync.torch._split.outputs import logits
@@ -225,16 +225,23 @@ class CallInTurns:
         return {}
 
     def _check_masks(self) -> None:
-        """Raises if the script may repeat the call, as for a checkpoint, and get other masks."""
+        """Raises if an unsplit pass may have to repeat the call, and would get other masks."""
         request = self._request
         assert self.state.offer
-        may_be_first_run = request.is_unknown and not request.has_gradients
-        may_repeat = self.state.offer.is_checkpointed or may_be_first_run
-        if may_repeat and request.module.training and request.runtime.dropout.has_other_masks:
+        if not (request.needs_plain_masks and self._has_drawn_other_masks()):
+            return
+        if request.has_gradients and not self.state.offer.is_checkpointed:
             raise UnsupportedError(
-                "its dropout would get other masks if the script repeated the call, as a "
-                "checkpoint does; checkpoint its layers, or call it in eval mode"
+                "one rank alone could not repeat the dropout masks of its attention; if all ranks "
+                "run this call and its backward pass, set SEQSYNC_SPLIT_CALLS=all"
             )
+        raise UnsupportedError(
+            "its dropout would get other masks if the script repeated the call, as a "
+            "checkpoint does; checkpoint its layers, or call it in eval mode"
+        )
+
+    def _has_drawn_other_masks(self) -> bool:
+        return self._request.runtime.dropout.other_masks > self._masks_before
 
     def _advance(self) -> None:
         """Runs the next forward pass. A replay takes them backwards, to keep the first graph."""
@@ -271,7 +278,7 @@ class CallInTurns:
     def _give_to_script(self) -> tuple[Any, bool]:
         """Applies this rank's own pass. Returns its value, and whether that needs a gradient."""
         request = self._request
-        self._has_other_masks = request.runtime.dropout.other_masks > self._masks_before
+        self._has_other_masks = self._has_drawn_other_masks()
         outcome, self._outcome = self._outcome, None
         assert outcome
         with torch.set_grad_enabled(request.has_gradients):
@@ -445,6 +452,7 @@ class CallInTurns:
             else:
                 reason = self._try_to_serve(grads, only)
             if reason is None:
+                self.model.report_replay(f"a rank might skip the backward pass of {self._line}")
                 return
             self._check_repeatable_whole(reason)
             what = f"the backward pass of the call at {self._line}"
@@ -460,7 +468,7 @@ class CallInTurns:
             raise UnsupportedError(
                 f"the backward pass of the call at {self._line} must run unsplit, since {reason}. "
                 "It cannot repeat the dropout masks of the split call; set that model's dropout "
-                "to 0, or use a plain backward() on all ranks"
+                "to 0, or run the same backward pass on all ranks"
             )
 
     def _try_to_serve(self, grads: Grads, only: list[int] | None) -> str | None:
@@ -480,8 +488,7 @@ class CallInTurns:
                     raise
             finally:
                 self.state.rewind = None
-            for p in weights:
-                p.grad = None
+            drop_gradients(weights)
         self._own_streams = own_streams
         self.model.obstacles.add(self._request.module, obstacle, is_lasting=False)
         return str(obstacle)
@@ -521,6 +528,15 @@ class CallInTurns:
                 p.grad = grad if p.grad is None else p.grad + grad
         return input_grads
 
+    def _do_all_differentiate(self) -> bool:
+        """Offers a derivative, unless it must not fail. Split attention has no second one."""
+        assert self.state.offer
+        if self._is_alone or not self.state.offer.is_common:
+            return False
+        with self._resumed():
+            result = self.model.offer_backward(self._number, self._line, Meeting.DERIVATIVE)
+        return result.why_alone is None
+
     def _differentiate(self, grads: Grads, wish: Wish) -> Grads:
         """Returns gradients as the result of a further call, which may itself be differentiated."""
         holding.release("torch.autograd.grad")
@@ -528,8 +544,8 @@ class CallInTurns:
         inputs = len(self._request.differentiable)
         derivative = Derivative(grads, list(weights), inputs, wish.creates_graph)
         request = self._request.with_derivative(derivative)
-        if self.is_optional:  # split attention has no second derivative
-            self._check_repeatable_whole("the script uses torch.autograd.grad or create_graph")
+        if self.is_optional and not self._do_all_differentiate():
+            self._check_repeatable_whole("other ranks do not call torch.autograd.grad")
             self.model.warn_of_whole(f"torch.autograd.grad repeats the call at {self._line} whole")
             plan, number = plan_for_one_rank(request), self._number
         else:

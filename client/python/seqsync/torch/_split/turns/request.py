@@ -95,6 +95,7 @@ class Request:
         changing: See `SavedState`.
         offer: The terms of an offered call.
         fsdp1_call: What its turns need, if the call is inside FSDP1.
+        weight_hooks: Those that run in the turns, and so need the owner's variables too.
     """
 
     def __init__(
@@ -107,6 +108,7 @@ class Request:
         changing: set[str] | None,
         offer: OfferTerms | None,
         fsdp1_call: Fsdp1Call | None,
+        weight_hooks: Sequence[object],
     ) -> None:
         self.runtime = runtime
         self.module = module
@@ -115,6 +117,7 @@ class Request:
         self.needs_padding = True  # unless the script is known to read only the loss
         self.limits: Limits | None = None  # which learn the tokens of its turns
         self.has_compared_weights = False  # in a turn; `state.weights` notices later changes
+        self.has_run = False  # this rank's own forward pass has begun once
         self.runs_whole = False  # on this rank, beside the turns of others
         self.inner_outputs = InnerOutputs()  # once the script has them
         self.position = 0  # see `Limits`
@@ -124,7 +127,7 @@ class Request:
         self.fsdp1_call = fsdp1_call
         self.fsdp_options = FsdpOptions(module, fsdp1_call)
         self._kept = kept_on_rank(arguments)
-        reach = Reach(module, self._kept, read_whole(changing))
+        reach = Reach(module, [*self._kept, *weight_hooks], read_whole(changing))
         self.modules = reach.modules
         self._trainable = [(p, p.requires_grad) for p in _parameters_of(reach.modules)]
         # Beside a backbone, the model may have an average of it, which the script updates.
@@ -132,6 +135,7 @@ class Request:
         self.unused -= {id(p) for p, _ in self._trainable}
         # Nothing is known of the purpose of such a call, so it gets the strictest checks.
         self.is_unknown = offer is not None and not offer.is_in_trainer
+        self.needs_plain_masks = offer is not None and self._may_repeat_whole(offer)
         if self.is_unknown and reach.outlet:
             raise UnsupportedError(f"it may write to a {reach.outlet}, once in each turn")
         self.state = SavedState(reach, changing, self.is_unknown and not self.has_gradients)
@@ -150,6 +154,14 @@ class Request:
         self.argument_containers = containers_in(inputs)
         self.differentiable: list[Tensor | None] = list(_differentiable(self._parts))
         self.differentiable_arguments = len(_differentiable([arguments]))
+
+    def _may_repeat_whole(self, offer: OfferTerms) -> bool:
+        """Returns whether a checkpoint, or one rank's backward pass, may repeat the call."""
+        if offer.is_checkpointed:
+            return True
+        if self.has_gradients:
+            return not offer.is_common
+        return self.is_unknown and self.module.training
 
     @property
     def is_derivative(self) -> bool:
