@@ -146,7 +146,7 @@ def log_records(handle: Function) -> Patch:
 
 @contextlib.contextmanager
 def file_writes(notice: Callable[[], None]) -> Iterator[None]:
-    """Calls `notice` before `torch.save`, and before a file is opened for writing.
+    """Calls `notice` before Python, `torch.save` or safetensors opens a file for writing.
 
     An audit hook could never be removed, and would slow down every `id()` of the process.
     """
@@ -156,12 +156,13 @@ def file_writes(notice: Callable[[], None]) -> Iterator[None]:
             notice()
         return original(file, mode, *args, **kwargs)
 
-    builtins, io, torch = (sys.modules[name] for name in ("builtins", "io", "torch"))
-    with (
-        patched(builtins, "open", _around(builtins.open, open_file)),
-        patched(io, "open", _around(io.open, open_file)),
-        patched(torch, "save", _after(notice, torch.save)),
-    ):
+    writers = {"torch.serialization": "_open_zipfile_writer", "safetensors.torch": "serialize_file"}
+    with contextlib.ExitStack() as stack:
+        for module in sys.modules["builtins"], sys.modules["io"]:
+            stack.enter_context(patched(module, "open", _around(module.open, open_file)))
+        for home, name in writers.items():
+            if write := getattr(sys.modules.get(home), name, None):
+                stack.enter_context(patched(sys.modules[home], name, _after(notice, write)))
         yield
 
 

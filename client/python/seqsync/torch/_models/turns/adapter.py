@@ -150,7 +150,8 @@ class TurnAdapter(Adapter):
         return result
 
     def _warn_of_other_masks(self) -> None:
-        if self.context.runtime.dropout.has_other_masks:
+        will_run_whole = running.turn is not None and running.turn.needs_plain_masks
+        if self.context.runtime.dropout.has_other_masks and not will_run_whole:
             warn(
                 f"{type(self.context.module).__name__} has attention dropout, or dropout in a "
                 "fused kernel or on over 2^24 elements, whose masks a split call draws in its own "

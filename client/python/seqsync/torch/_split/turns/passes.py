@@ -131,7 +131,7 @@ class Passes:
         if not self.is_own or (is_forward and self._request.has_run):
             stack.enter_context(writes.muted())
         if is_forward and self._request.is_unknown and self._state.rewind:
-            stack.enter_context(writes.stopping_at_files(self._state))
+            stack.enter_context(writes.stopping_at_files())
         self._request.has_run |= self.is_own
         return stack
 

@@ -230,6 +230,7 @@ class CallInTurns:
         assert self.state.offer
         if not (request.needs_plain_masks and self._has_drawn_other_masks()):
             return
+        request.runtime.dropout.other_masks = self._masks_before  # no result will have them
         if request.has_gradients and not self.state.offer.is_checkpointed:
             raise UnsupportedError(
                 "one rank alone could not repeat the dropout masks of its attention; if all ranks "

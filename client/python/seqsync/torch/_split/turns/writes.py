@@ -18,7 +18,7 @@ from typing import Any
 
 from seqsync import _packages, _patches
 from seqsync.torch._sharded.call import running, source_line
-from seqsync.torch._split.phases import CallState
+from seqsync.torch._split import phases
 from seqsync.torch._split.turns.failures import StoppedTurn
 
 # They fill the caches of a compiler. Any other writer is taken for the script, which is exact.
@@ -65,16 +65,17 @@ def muted() -> Iterator[None]:
                 sys.stdout = original
 
 
-def stopping_at_files(call: CallState) -> contextlib.AbstractContextManager[None]:
-    """Returns a block in which a pass of `call` stops before it opens a file for writing."""
+def stopping_at_files() -> contextlib.AbstractContextManager[None]:
+    """Returns a block in which an offered call's pass stops before it opens a file for writing."""
+    return _patches.file_writes(_stop)
 
-    def stop() -> None:
-        if running.turn and not _is_writer_a_compiler():
-            call.obstacle = f"{source_line()} writes a file, and would do so in each turn"
-            call.is_obstacle_lasting = True
-            raise StoppedTurn(call.obstacle)
 
-    return _patches.file_writes(stop)
+def _stop() -> None:
+    call = phases.of_thread(phases.Phase.FORWARD)
+    if call and call.offer and call.rewind and not _is_writer_a_compiler():
+        call.obstacle = f"{source_line()} writes a file, and would do so in each turn"
+        call.is_obstacle_lasting = True
+        raise StoppedTurn(call.obstacle)
 
 
 def _is_writer_a_compiler() -> bool:
