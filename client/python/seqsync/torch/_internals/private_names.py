@@ -232,6 +232,12 @@ STORAGE_USERS = Feature(
     fallback="the backward pass keeps a second copy of the gradients",
 )
 
+SAVES = Feature(
+    "noticing torch.save inside a split call",
+    {"torch.serialization": "_open_zipfile_writer"},
+    fallback="it writes in each turn",
+)
+
 NCCL = Feature(
     "the transport between GPUs",
     {

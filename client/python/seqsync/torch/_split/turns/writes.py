@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from seqsync import _packages, _patches
+from seqsync.torch._internals import private_names
 from seqsync.torch._sharded.call import running, source_line
 from seqsync.torch._split import phases
 from seqsync.torch._split.turns.failures import StoppedTurn
@@ -67,6 +68,7 @@ def muted() -> Iterator[None]:
 
 def stopping_at_files() -> contextlib.AbstractContextManager[None]:
     """Returns a block in which an offered call's pass stops before it opens a file for writing."""
+    private_names.SAVES.check()
     return _patches.file_writes(_stop)
 
 

@@ -30,11 +30,8 @@ from seqsync.torch._split.outputs.logits.tensor import (
     is_deferred,
 )
 from seqsync.torch._split.outputs.logits.terms import Linear, RowWise, heads_of
+from seqsync.torch._split.outputs.methods import READ_MEMORY, name_of
 
-# The methods and properties that reach a tensor's memory without an operator.
-_READ_MEMORY = """__repr__ __format__ __reduce_ex__ __deepcopy__ __array__ __dlpack__ tolist numpy
-    __cuda_array_interface__ data_ptr const_data_ptr untyped_storage storage is_shared
-    share_memory_ apply_ map_ as_subclass""".split()
 _CHANGE_HISTORY = "requires_grad_ detach_ requires_grad=".split()
 _SMALL_EXTRACT = 8  # so many of them have no more elements than the head's weight
 _RUN_BACKWARD = Tensor.backward, torch.autograd.backward, torch.autograd.grad
@@ -149,7 +146,7 @@ class OwnLogits(TermTensor, Uncomputed):
             return result
         if func in _RUN_BACKWARD:
             return _run_backward(func, args, kwargs)
-        name = _name_of(func)
+        name = name_of(func)
         if args and isinstance(args[0], OwnLogits):
             result = _run_method(name, func, args[0], args[1:], kwargs)
             if result is not NotImplemented:
@@ -188,20 +185,11 @@ def _is_small_extract(x: OwnLogits) -> bool:
     return any(_SMALL_EXTRACT * x.numel() <= weight.numel() for weight in weights)
 
 
-def _name_of(func: Any) -> str:
-    """Returns the name of a function or a property. That of an assignment ends with "="."""
-    name = getattr(func, "__name__", "")
-    if name not in ("__get__", "__set__"):
-        return name
-    descriptor = getattr(func.__self__, "fget", func.__self__)
-    return f"{descriptor.__name__}{'=' if name == '__set__' else ''}"
-
-
 def _run_method(
     name: str, func: Any, x: OwnLogits, rest: Sequence[Any], kwargs: dict[str, Any]
 ) -> Any:
     """Handles the methods that are no operators. `NotImplemented` lets PyTorch run them on `x`."""
-    if name in _READ_MEMORY:
+    if name in READ_MEMORY:
         plain = x.plain(name)
         if x.is_leaf:  # only a leaf can be copied
             plain = plain.detach().requires_grad_(x.requires_grad)
