@@ -44,28 +44,44 @@ def test_the_cache_is_emptied_for_the_largest_shard_so_far(gpus):
     gpus(growing_shards, env=WITHOUT_VALUES)
 
 
+def mebibytes(count):
+    return torch.empty(count << 20, dtype=torch.uint8, device="cuda")
+
+
+def allocate_too_much(*_):
+    mebibytes(1 << 20)
+
+
+def fragment(*_):
+    """Leaves a small tensor in a large block, and asks for more than the rest of that block."""
+    torch.cuda.empty_cache()
+    mebibytes(50_000)
+    return mebibytes(1000), mebibytes(60_000)
+
+
 def out_of_memory():
     model = seqsync.torch.parallelize(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8)).cuda())
     x = torch.ones(1, 64, 8, device="cuda")
-
-    def allocate_too_much(*_):
-        torch.empty(1 << 40, dtype=torch.uint8, device="cuda")
-
-    with failing(model[1], allocate_too_much, 1), pytest.raises(OutOfMemoryError) as raised:
-        model(x)
-    return str(raised.value), [name for name in os.environ if name.endswith("ALLOC_CONF")]
+    for cause in allocate_too_much, fragment:
+        with failing(model[1], cause, 1), pytest.raises(OutOfMemoryError) as raised:
+            model(x)
+        message = str(raised.value)
+        assert message.startswith("CUDA out of memory.")
+        assert message.count(f"Set {SETTING}") == (cause is fragment), message
+    assert not [name for name in os.environ if name.endswith("ALLOC_CONF")]
 
 
 @pytest.mark.thorough
-def test_the_error_for_memory_names_the_setting_on_all_ranks(gpus):
-    for message, variables in gpus(out_of_memory, env=WITHOUT_VALUES):
-        assert message.startswith("CUDA out of memory.")
-        assert message.count(f"Set {SETTING}") == 1
-        assert not variables
+def test_all_ranks_hear_of_fragmentation_only_if_there_is_some(gpus):
+    gpus(out_of_memory, env=WITHOUT_VALUES)
 
 
 def test_the_error_names_no_setting_that_is_on_or_does_not_apply(monkeypatch):
     on_cpu = "DefaultCPUAllocator: can't allocate memory"
     assert allocator.with_advice(on_cpu) == on_cpu
+    shortage = allocator.Shortage(requested=20, capacity=80, free=10, allocated=55, cached=15)
+    assert SETTING in allocator.advice(shortage)
+    assert not allocator.advice(shortage._replace(requested=26))
+    assert not allocator.advice(shortage._replace(allowed=70))
     monkeypatch.setenv(*SETTING.split("="))
-    assert allocator.with_advice("CUDA out of memory.") == "CUDA out of memory."
+    assert not allocator.advice(shortage)

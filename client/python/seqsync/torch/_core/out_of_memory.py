@@ -37,6 +37,12 @@ class FailedCall(Exception):  # noqa: N818
 _FAILED_CALL = re.compile(rf"rank (\d+): {FailedCall.__name__}:? ?(.*)")
 
 
+def is_out_of_memory(error: BaseException) -> bool:
+    """Returns True for the CPU's allocator and for CUDA itself too, which raise other types."""
+    is_named = isinstance(error, RuntimeError) and _PHRASES.search(str(error)) is not None
+    return is_named or isinstance(error, OutOfMemoryError)
+
+
 @contextlib.contextmanager
 def on_all_ranks(runtime: Runtime, device: torch.device) -> Iterator[None]:
     """Encloses a forward pass, from its first collective to its last.
@@ -58,7 +64,7 @@ def on_all_ranks(runtime: Runtime, device: torch.device) -> Iterator[None]:
 
     def for_other_ranks(error: BaseException) -> BaseException:
         shared = shared_error(error)
-        return error if shared is None else FailedCall(shared)
+        return error if shared is None else FailedCall(allocator.shortened(str(shared)))
 
     runtime.jobs.reword_cause = for_other_ranks  # Code inside the block may end the job first.
     try:
@@ -118,4 +124,4 @@ def _from_other_rank(runtime: Runtime) -> RuntimeError | None:
         return None
     rank, message = failure.groups()
     message = f"{message} (on rank {rank}, which shares this call)"
-    return OutOfMemoryError(allocator.with_advice(message))  # a long message arrives cut short
+    return OutOfMemoryError(allocator.with_advice(message))

@@ -233,6 +233,8 @@ def describe_link(speeds: Speeds, is_given: bool) -> str:
 
 
 def format_size(nbytes: int) -> str:
+    if nbytes >= 1 << 30:
+        return f"{nbytes / (1 << 30):.1f} GiB"
     if nbytes >= 1 << 20:
         return f"{nbytes / (1 << 20):.1f} MiB"
     return f"{nbytes / 1024:.1f} KiB"

@@ -8,16 +8,68 @@ belong to the model, so rounding the sizes of seqsync's own buffers would not he
 from __future__ import annotations
 
 import os
+import re
+from typing import NamedTuple
 
 import torch
 
 from seqsync.torch._internals import compat
 
 _CACHE_MIN = 1 << 30  # bytes; a smaller cache is not worth a wait for the GPU
+_FRAGMENTED_SHARE = 0.05  # of the reserved memory; any run leaves some of it unused
 _ADVICE = (
-    " Shards change their size from batch to batch, which fragments the GPU's memory. Set "
-    "PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True, and see docs/guide/long-sequences.md."
+    "The GPU's memory is fragmented: its free blocks together would have sufficed. Set "
+    "PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True."
 )
+_UNITS = {"bytes": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+_SIZE = rf"(\d+\.?\d*) ({'|'.join(_UNITS)})"
+# The figures in PyTorch's message, in the order of `Shortage`. The last one may be missing.
+_FIGURES = (
+    f"Tried to allocate {_SIZE}",
+    f"capacity of {_SIZE}",
+    f"{_SIZE} is free",
+    f"{_SIZE} is allocated",
+    f"{_SIZE} is reserved(?: by PyTorch)? but unallocated",
+    f"{_SIZE} allowed",
+)
+
+
+class Shortage(NamedTuple):
+    """Holds the bytes of a GPU at the moment when an allocation has failed.
+
+    They come from the error's message. By the time that seqsync sees the error, the allocator's
+    statistics miss what has been freed since, and the error may be that of another rank.
+    """
+
+    requested: int
+    capacity: int
+    free: int
+    allocated: int
+    cached: int
+    allowed: int | None = None  # by `set_per_process_memory_fraction`
+
+    @classmethod
+    def of(cls, message: str) -> Shortage | None:
+        """Returns None if `message` is not that of PyTorch's caching allocator."""
+        found = [re.search(figure, message) for figure in _FIGURES]
+        if not all(found[:-1]):
+            return None
+        return cls(*(int(float(x[1]) * _UNITS[x[2]]) for x in found if x))
+
+    @property
+    def needed(self) -> int:
+        return self.allocated + self.requested
+
+    @property
+    def outside(self) -> int:
+        """Says how much other processes, CUDA and NCCL have."""
+        return self.capacity - self.free - self.allocated - self.cached
+
+    @property
+    def is_fragmented(self) -> bool:
+        reserved = self.allocated + self.cached
+        room = min(reserved + self.free, self.allowed or self.capacity)
+        return self.needed <= room and self.cached >= _FRAGMENTED_SHARE * reserved
 
 
 class LargestShard:
@@ -39,11 +91,30 @@ class LargestShard:
             torch.cuda.empty_cache()
 
 
-def with_advice(message: str) -> str:
-    """Adds the remedy for fragmentation to an error of the CUDA allocator."""
-    if "CUDA out of memory" not in message or _ADVICE in message or _has_expandable_segments():
+def shortened(message: str) -> str:
+    """Reduces the allocator's message to its figures, since other ranks get only its start."""
+    if Shortage.of(message) is None:
         return message
-    return message + _ADVICE
+    start, _, _ = message.partition(". ")
+    found = (re.search(figure, message) for figure in _FIGURES)
+    return f"{start}. {', '.join(x[0] for x in found if x)}".replace(" by PyTorch", "")
+
+
+def advice(shortage: Shortage | None) -> str | None:
+    """Returns the remedy for fragmentation, if that has made the allocation fail."""
+    return (
+        _ADVICE if shortage and shortage.is_fragmented and not _has_expandable_segments() else None
+    )
+
+
+def with_advice(message: str) -> str:
+    text = advice(Shortage.of(message))
+    return f"{message} {text}" if text and text not in message else message
+
+
+def remove_advice(error: BaseException) -> None:
+    if _ADVICE in str(error):
+        error.args = (str(error).replace(f" {_ADVICE}", ""),)
 
 
 def _has_expandable_segments() -> bool:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -28,7 +27,8 @@ from seqsync.torch._models.memory_options import MemoryOptions
 from seqsync.torch._models.module_tree import has_stack
 from seqsync.torch._models.report import Report
 from seqsync.torch._models.sending import own_device
-from seqsync.torch._models.turns import wrappers
+from seqsync.torch._models.turns import error_notes, wrappers
+from seqsync.torch._models.turns.error_notes import FailedTurn
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running
@@ -63,11 +63,9 @@ def naming_owner(group: Group, owner: int) -> Iterator[None]:
     except Exception as error:
         rank = group.transport.first_rank + owner
         note = f"seqsync: the ranks of this group were computing the batch of rank {rank}"
-        if sys.version_info >= (3, 11):
-            if note not in getattr(error, "__notes__", ()):
-                error.add_note(note)
-        elif error.args and isinstance(error.args[0], str) and note not in error.args[0]:
-            error.args = f"{error.args[0]}\n{note}", *error.args[1:]
+        error_notes.replace(error, note)
+        if turn := running.turn:
+            error_notes.set_turn(error, FailedTurn(rank, id(turn.module), turn.is_split))
         raise
 
 

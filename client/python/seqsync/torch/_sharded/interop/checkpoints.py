@@ -15,6 +15,7 @@ import contextlib
 import copy
 import functools
 import inspect
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -23,6 +24,7 @@ from torch import Tensor
 from torch.utils.checkpoint import CheckpointFunction
 
 from seqsync.torch._core.attention.kept import KeptAttention
+from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running, trusted
 from seqsync.torch._sharded.interop import block
@@ -45,6 +47,8 @@ from seqsync.torch._sharded.tensor import (
 )
 
 _CHECKPOINT_PARAMETERS = inspect.signature(CheckpointFunction.forward).parameters
+
+runtimes: weakref.WeakSet[Runtime] = weakref.WeakSet()  # whose split calls have had a checkpoint
 
 
 class Spec(NamedTuple):
@@ -108,6 +112,8 @@ class _Resumed:
     def __init__(self, function: Callable[..., object]) -> None:
         self._function = function
         self._call = running.call
+        if running.call:
+            runtimes.add(running.call.runtime)
         self._scope = running.scope
         outer_block = None if running.call else block.current()
         self._replay = outer_block.begin_checkpoint() if outer_block else None

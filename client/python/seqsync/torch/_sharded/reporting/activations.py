@@ -90,20 +90,20 @@ class Measurement:
         self._spans: list[Span] = []
         self._values: dict[StorageWeakRef, Value] = {}
         self._kept: dict[StorageWeakRef, tuple[int, Span]] = {}
-        self._weights = {_storage(x) for x in (*model.parameters(), *model.buffers())}
+        self._weights = {storage_of(x) for x in (*model.parameters(), *model.buffers())}
         self._weight_shapes = {tuple(sorted(shape)) for shape, _ in owners.shaped_weights(model)}
 
     def record(
         self, x: Tensor, scale: float = 1, cause: Cause = WHOLE, copies: Iterable[Tensor] = ()
     ) -> Value:
         """One process has `x` too, `scale` times as large, but not its `copies`."""
-        storage = _storage(x)
+        storage = storage_of(x)
         if isinstance(x, nn.Parameter):
             self._weights.add(storage)
         if storage is None or storage in self._weights:
             return Value(0, cause)
         value = self._values.setdefault(storage, Value(x.untyped_storage().nbytes() * scale, cause))
-        for copy in filter(None, map(_storage, copies)):
+        for copy in filter(None, map(storage_of, copies)):
             if copy not in self._values:
                 self._values[copy] = value
                 value.cause = cause
@@ -126,7 +126,7 @@ class Measurement:
 
     def keep(self, x: Tensor, span: Span | None = None) -> None:
         """Counts `x` as kept for the backward pass, unless it is a weight."""
-        storage = _storage(x)
+        storage = storage_of(x)
         if storage is None or storage in self._weights:
             return
         # Autocast and FSDP make copies of weights, which may be saved transposed.
@@ -185,7 +185,7 @@ def _count_internal(nbytes: int, span: Span) -> float:
     return counted
 
 
-def _storage(x: Tensor) -> StorageWeakRef | None:
+def storage_of(x: Tensor) -> StorageWeakRef | None:
     if type(x) not in (Tensor, nn.Parameter) or x.layout != torch.strided or x.is_nested:
         return None
     try:

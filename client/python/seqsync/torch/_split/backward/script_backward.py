@@ -25,6 +25,7 @@ from seqsync.torch._split.backward import gradients, weight_hooks
 from seqsync.torch._split.backward.reducers import DdpReducer
 from seqsync.torch._split.calls import watched
 from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.memory import holders, note
 from seqsync.torch._split.turns import holding, signals
 from seqsync.torch._split.turns.relay import CallInTurns, Wish
 
@@ -32,6 +33,7 @@ from seqsync.torch._split.turns.relay import CallInTurns, Wish
 @functools.cache
 def install() -> None:
     """Patches autograd, the optimizers and DDP's reducer for the rest of the process."""
+    note.install()
     _patches.script_backward(compat.uncompiled(_run_uncompiled, recursive=False))
     _patches.before_optimizer_step(_before_step, after_closure=True)
     _patches.ddp_arming(torch.distributed.Reducer, _takes_over_arming)  # type: ignore[attr-defined]
@@ -72,8 +74,14 @@ def _run(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         return _run_for_script(engine, *args, **kwargs)
     if phases.is_in_backward():
         return engine(*args, **kwargs)
-    with phases.script_backward():
-        result = _run_for_script(engine, *args, **kwargs)
+    try:
+        with phases.script_backward():
+            result = _run_for_script(engine, *args, **kwargs)
+    except RuntimeError as error:
+        note.add_in_backward(error)
+        raise
+    finally:
+        note.step.whole_call = None
     if not phases.of_process(phases.Phase.HOLDING, phases.Phase.RETURNED):
         signals.end_backward()
     return result
@@ -267,6 +275,7 @@ def _finish(calls: list[CallInTurns], models: list[WatchedModel], due: list[Watc
 
 
 def _before_step(optimizer: Any) -> None:
+    holders.add_optimizer(optimizer)
     groups = getattr(optimizer, "param_groups", ())
     for model in watched.models() if not phases.is_busy() else ():
         if model.script_thread == threading.get_ident():

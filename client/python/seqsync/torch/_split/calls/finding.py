@@ -25,6 +25,7 @@ from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._split import phases
 from seqsync.torch._split.calls import offers, parts, rule, watching
 from seqsync.torch._split.calls.watched import MARK, VariableState
+from seqsync.torch._split.memory import holders, note
 
 _candidates = WeakIdKeyDictionary()  # the modules that may be watched; it is used as a set
 _runs: list[VariableState] = []  # that of this process, once it has begun to look for models
@@ -35,10 +36,12 @@ def look_at(built: list[nn.Module], run: VariableState) -> None:
     if not _runs:
         _patches.framework_methods(nn.Module, dict.fromkeys(["eval", "requires_grad_"], _freeze))
     _runs[:] = [run]
+    note.install()
     offers.are_possible()  # another rank may offer a call before this one makes any
     inner = {id(child) for module in built for child in module.children()}
-    for root in built:
-        if id(root) in inner or is_stack(root) or not has_stack(root):
+    for root in (module for module in built if id(module) not in inner):
+        holders.add_module(root)
+        if is_stack(root) or not has_stack(root):
             continue
         for module in root, *parts.backbones(root):
             if _may_be_model(module):

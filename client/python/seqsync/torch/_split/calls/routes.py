@@ -31,6 +31,7 @@ from seqsync.torch._split.calls import obstacles, offers, parts, rule
 from seqsync.torch._split.calls.beginning import begin
 from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
 from seqsync.torch._split.calls.watched import MARK, WatchedModel
+from seqsync.torch._split.memory import note
 from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import CallState, OfferTerms, Phase
 from seqsync.torch._split.short import fitting, head, tokens
@@ -45,6 +46,12 @@ _NEEDS_VARIABLE = (
     "call, set SEQSYNC_SPLIT_CALLS=all"
 )
 _OTHER_WEIGHTS = "the ranks have different weights in it"
+_NOT_OFFERED = (
+    "it is no training call, and either SEQSYNC_SPLIT_CALLS is training or this is not the main "
+    "thread"
+)
+_NOT_WORTH_OFFERING = "it has short samples or a KV cache, or is a part of a frozen model"
+_FAILED_TURN = "its turn was short of memory"
 _OWN_PARALLELISM = "if the model has its own sequence parallelism, turn that off"
 
 
@@ -101,12 +108,22 @@ class _Route:
         self._has_gradients = torch.is_grad_enabled()
         self._is_layer = self._module in self._model.layers
         self._step = rule.thread.step
+        self._name = type(self._module).__name__
+        self._whole: note.Situation | None = None  # says why the call has no turn
 
     def run(self) -> Wrapping:
+        try:
+            return (yield from self._choose())
+        except RuntimeError as error:
+            note.add_in_call(error, self._model, self._whole)
+            raise
+
+    def _choose(self) -> Wrapping:
         if compat.in_transform() or compat.in_forward_ad():
             self._warn("it is inside a forward-mode derivative or a transform of torch.func")
             return (yield from self._run_whole())
         if reason := self._model.reducer.why_not_here() or self._model.reducer.why_never():
+            self._note_whole(reason)
             if self._has_gradients:
                 self._warn(reason)
             elif rule.can_offer(self._model.run):
@@ -166,9 +183,11 @@ class _Route:
         """Runs a call that other ranks may not make. See `OfferTerms` for its `kind`."""
         model = self._model
         if not rule.can_offer(model.run):
+            self._note_whole(_NOT_OFFERED)
             return (yield from self._run_whole())
         is_step = obstacles.is_redirected(self._module)
         if not (is_step or rule.is_worth_offering(model, self._module, self._inputs)):
+            self._note_whole(_NOT_WORTH_OFFERING)
             if self._inputs.get("use_cache") and not self._step:
                 self._warn_if_long("it asks for a KV cache with use_cache=True")
             return (yield from self._run_whole())
@@ -203,9 +222,12 @@ class _Route:
             result = model.offer(self._module, needs_turns, seconds, source_line())
         if result.needs_turns:
             return (yield from self._run_accepted())
+        self._whole = note.short_call(self._name)
         if result.why_alone:
             line = source_line()
-            self._warn_if_long(f"other ranks do not make the call at {line}: {result.why_alone}")
+            reason = f"other ranks do not make the call at {line}: {result.why_alone}"
+            self._warn_if_long(reason)
+            self._whole = note.whole_call(self._name, reason, "Make this call on all ranks.")
         if result.may_be_late and needs_turns and model.can_restart():
             return (yield from self._run_whole_if_it_fits())
         return (yield from self._run_whole())
@@ -270,6 +292,8 @@ class _Route:
 
     def _run_as_agreed(self) -> Wrapping:
         model = self._model
+        self._whole = None
+        warned = model.whole_calls
         try:
             plan, results = self._take_turns()
         except ObstacleError as found:
@@ -278,10 +302,15 @@ class _Route:
             return (yield from self._begin_again(found))
         else:
             if plan is None:
+                is_alone = model.whole_calls > warned
+                self._note_whole(
+                    "other ranks do not make it" if is_alone else "it has no long input"
+                )
                 return (yield from self._run_whole())
             model.count_call(self._module, plan)
             if results:
                 return results.pop()
+            self._whole = note.short_call(self._name)
             with head.deferring(plan.heads):
                 result = yield from self._run_whole()
             model.awaiting.add(result)
@@ -326,6 +355,8 @@ class _Route:
 
     def _run_whole(self) -> Wrapping:
         self._state.move_to(Phase.WHOLE)
+        if self._has_gradients:
+            note.step.whole_call = self._whole
         if self._has_gradients or not rule.can_offer(self._model.run):
             return (yield self._arguments)
         with head.deferring_if_large(self._module, self._inputs):
@@ -339,6 +370,7 @@ class _Route:
         if reason.startswith("the collective"):
             reason = f"{reason}; {_OWN_PARALLELISM}"
         if self._watch_inside(obstacle.inside, reason):
+            self._whole = note.whole_call(f"{self._name} as a whole", reason)
             explained = model.planned_calls + model.whole_calls
             self._state.move_to(Phase.AS_SCRIPT)
             try:
@@ -372,8 +404,7 @@ class _Route:
         if can_split and (with_parts or not self._is_layer):
             layers = list(parts.layers(self._module, with_others=with_parts))
         if layers and not self._is_layer:
-            name = type(self._module).__name__
-            model.run.report(f"gives each layer of {name} its own turns, since {reason}")
+            model.run.report(f"gives each layer of {self._name} its own turns, since {reason}")
         for layer in layers:
             if not vars(layer).get(MARK):
                 model.layers.add(layer)
@@ -381,13 +412,21 @@ class _Route:
                 wrap.wrap(layer, _enter_layer, compat.CALL_METHOD)
         return any(vars(x).get(MARK) for x in self._module.modules() if x is not self._module)
 
+    def _note_whole(self, reason: str) -> None:
+        """Keeps the `reason`, in case that the call runs out of memory."""
+        self._whole = note.whole_call(self._name, reason)
+        if reason == _FAILED_TURN:
+            self._whole = self._whole._replace(remedy=note.remedy_for_turn(self._model))
+
     def _warn_if_long(self, reason: str) -> None:
+        self._note_whole(reason)
         is_needed = self._step is not None or self._seems_to_train()
         if is_needed or (tokens.are_many(self._inputs) and not self._fits_whole()):
             self._warn(reason)
 
     def _warn(self, reason: str) -> None:
-        self._model.warn_of_whole(f"{type(self._module).__name__} runs unsplit, since {reason}")
+        self._note_whole(reason)
+        self._model.warn_of_whole(f"{self._name} runs unsplit, since {reason}")
 
 
 def _digest_of_weights(module: nn.Module) -> int:

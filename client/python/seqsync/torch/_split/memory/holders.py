@@ -1,0 +1,68 @@
+"""Counts the memory that no split shrinks: weights, gradients and optimizer states.
+
+It knows the frozen models too, since a text encoder may outweigh the model that trains.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded.reporting.activations import storage_of
+from seqsync.torch._split.calls import watched
+
+# Both are used as sets.
+_modules = WeakIdKeyDictionary()
+_optimizers = WeakIdKeyDictionary()
+
+
+def add_module(module: nn.Module) -> None:
+    _modules[module] = None
+
+
+def add_optimizer(optimizer: object) -> None:
+    _optimizers[optimizer] = None
+
+
+def count(device: torch.device) -> Counter[str]:
+    """Returns the bytes on `device` by their holder. Shared memory counts for the first one."""
+    sizes: Counter[str] = Counter()
+    seen = set()
+    for name, values in _holders():
+        for x in (_local(x) for x in values if isinstance(x, Tensor)):
+            storage = storage_of(x)
+            if x.device == device and storage and storage not in seen:
+                seen.add(storage)
+                sizes[name] += x.untyped_storage().nbytes()
+    return +sizes
+
+
+def _holders() -> Iterator[tuple[str, Iterable[object]]]:
+    modules = [*(model.module for model in watched.models()), *_modules]
+    for module in modules:
+        yield f"weights of {type(module).__name__}", (*module.parameters(), *module.buffers())
+    weights = [p for module in modules for p in module.parameters()]
+    for optimizer in list(_optimizers):
+        # ZeRO steps its own copies of the weights.
+        stepped = [p for group in optimizer.param_groups for p in group["params"]]
+        yield "optimizer state", (*stepped, *compat.tree_leaves(list(optimizer.state.values())))
+        weights += stepped
+    # `p.grad` would count as a use of the gradients by the script (state/weight_access.py).
+    grad: Any = Tensor.grad
+    yield "gradients", [grad.__get__(p) for p in weights if p.is_leaf]
+
+
+@torch.no_grad()
+def _local(x: Tensor) -> Tensor:
+    """Returns the plain tensor behind a weight of ZeRO-3, of FSDP2, or of another subclass."""
+    x = getattr(x, "ds_tensor", x)
+    if hasattr(x, "to_local"):
+        x = x.to_local()
+    with compat.without_subclasses():
+        return x.detach()

@@ -1,0 +1,189 @@
+"""Gives an out-of-memory error one note, and leaves its type and PyTorch's message as they are.
+
+    seqsync: SEQSYNC_SPLIT has split the call of Qwen3 over 2 ranks, for the batch of rank 0.
+      In use: 60.1 GiB of activations and other tensors, 15.3 GiB of weights of Qwen3.
+      Next: Checkpoint the model's layers if you do not yet, or raise SEQSYNC_SPLIT.
+
+The innermost call or backward pass of the script that the error leaves writes the note.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections import Counter
+from typing import NamedTuple
+
+import torch
+
+from seqsync import _patches
+from seqsync.torch._core.gpu import allocator
+from seqsync.torch._core.gpu.allocator import Shortage
+from seqsync.torch._core.out_of_memory import is_out_of_memory
+from seqsync.torch._models.report import format_size
+from seqsync.torch._models.turns import error_notes
+from seqsync.torch._models.turns.adapter import process
+from seqsync.torch._sharded.interop import checkpoints
+from seqsync.torch._sharded.reporting.observer import RULE_REMEDY
+from seqsync.torch._split.calls import watched
+from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.memory import holders
+
+_START = "seqsync: SEQSYNC_SPLIT "
+_LISTED = 6  # holders
+_LARGE_SHARE = 0.25  # of the memory, from which on other processes or a gather are the cause
+_DOMINANT_SHARE = 0.75  # likewise for weights, gradients and optimizer states
+_SHORTEN = "Remove that cause (docs/reference/turns.md), or give this call shorter samples."
+
+
+class Situation(NamedTuple):
+    """Says what the variable has done with the failed code, and how to shrink its activations."""
+
+    text: str
+    remedy: str
+
+
+_OUTSIDE = Situation(
+    "has not split this code, which is outside the model calls that it splits, as a loss, "
+    "vae.encode, generate and the optimizer's step are",
+    "Run this code on smaller pieces. For a VAE, enable its tiling or cache the latents. A loss "
+    "inside the model's forward method would be split.",
+)
+
+
+class _Step:
+    whole_call: Situation | None = (
+        None  # the latest with gradients, until a backward pass has ended
+    )
+
+
+step = _Step()
+
+
+def whole_call(name: str, reason: str, remedy: str = _SHORTEN) -> Situation:
+    return Situation(f"has not split the call of {name}, since {reason}", remedy)
+
+
+def short_call(name: str) -> Situation:
+    remedy = "Set SEQSYNC_SPLIT_ABOVE below the tokens of this batch, or to 0."
+    return whole_call(name, "its batch counts as short", remedy)
+
+
+def add_in_call(error: BaseException, model: WatchedModel, whole: Situation | None) -> None:
+    """Notes an error that leaves a call. `whole` is None if the call was to take turns."""
+    if _needs_note(error):
+        situation = _of_turn(error) or whole or _split_call(error, model, "")
+        error_notes.replace(error, _text(error, situation))
+
+
+def add_in_backward(error: BaseException) -> None:
+    """Notes an error that leaves a backward pass of the script."""
+    if not _needs_note(error):
+        return
+    text = "has not split this part of the backward pass, which is outside the split calls"
+    situation = Situation(text, "Compute the loss in chunks, or inside the model's forward method.")
+    if call := step.whole_call:
+        situation = Situation(f"{text}. It {call.text}", call.remedy)
+    error_notes.replace(error, _text(error, _of_turn(error) or situation))
+
+
+@functools.cache
+def install() -> None:
+    """Has the note follow the traceback of an uncaught error that has left no watched call."""
+    _patches.excepthook(_print_for_uncaught)
+
+
+def _print_for_uncaught(error: BaseException) -> None:
+    if _needs_note(error):
+        sys.stderr.write(f"{_text(error, _of_turn(error) or _OUTSIDE)}\n")
+
+
+def _needs_note(error: BaseException) -> bool:
+    """Returns False in a script that splits its model itself, since the note would be untrue."""
+    if not is_out_of_memory(error) or error_notes.has(error, _START) or process.has_loop:
+        return False
+    return all(model.is_on() for model in watched.models())
+
+
+def _of_turn(error: BaseException) -> Situation | None:
+    """Describes the pass in which `error` was raised, if it was raised in one."""
+    turn = error_notes.turn_of(error)
+    if turn is None:
+        return None
+    for model in watched.models():
+        if turn.module_id not in map(id, model.module.modules()):
+            continue
+        if turn.is_split:
+            return _split_call(error, model, f", for the batch of rank {turn.owner}")
+        return Situation(
+            f"has not split this pass of {type(model.module).__name__}, since its batch counts as "
+            "short, or since a warning has named another cause",
+            "Set SEQSYNC_SPLIT_ABOVE=0, or remove the cause in that warning.",
+        )
+    return None
+
+
+def _split_call(error: BaseException, model: WatchedModel, batch: str) -> Situation:
+    name = type(model.module).__name__
+    text = f"has split the call of {name} over {model.run.size()} ranks{batch}"
+    shortage = Shortage.of(str(error))
+    call = model.adapter.latest if model.adapter else None
+    if shortage and call and call.gathers:
+        (((operator, source), nbytes),) = call.gathers.most_common(1)
+        if nbytes >= _LARGE_SHARE * shortage.needed and not operator.startswith("the output"):
+            text += f". It has gathered {format_size(nbytes)} for {operator} at {source}"
+            return Situation(text, f"Replace that operator, or, {RULE_REMEDY}.")
+    return Situation(text, remedy_for_turn(model))
+
+
+def remedy_for_turn(model: WatchedModel) -> str:
+    """Returns the first step of docs/guide/long-sequences.md that the run has not taken."""
+    if not (model.adapter and torch.is_grad_enabled()):
+        return "Raise SEQSYNC_SPLIT, or put fewer samples into a batch."
+    runtime = model.runtime
+    if runtime not in checkpoints.runtimes:
+        return "Checkpoint the model's layers if you do not yet, or raise SEQSYNC_SPLIT."
+    tiles = "" if runtime.tile_tokens else " and set SEQSYNC_TILE_TOKENS=4096"
+    return (
+        f"Raise SEQSYNC_SPLIT, or move the checkpoints to CPU memory{tiles} "
+        "(docs/guide/long-sequences.md)."
+    )
+
+
+def _text(error: BaseException, situation: Situation) -> str:
+    """Returns the note. It takes over the advice on fragmentation from the error's message."""
+    allocator.remove_advice(error)
+    shortage = Shortage.of(str(error))
+    is_on_gpu = torch.cuda.is_initialized() and "CPUAllocator" not in str(error)
+    device = torch.device("cuda", torch.cuda.current_device()) if is_on_gpu else torch.device("cpu")
+    try:
+        sizes = holders.count(device)
+    except Exception:  # an unusual module or optimizer must not hide the error from its handler
+        sizes = Counter()
+    remedy = situation.remedy
+    if shortage:
+        remedy = _remedy_for_other_memory(shortage, sizes.total()) or remedy
+        sizes["activations and other tensors"] = shortage.allocated - sizes.total()
+        sizes["memory outside this process's allocator"] = shortage.outside
+    held = [f"{format_size(nbytes)} of {name}" for name, nbytes in (+sizes).most_common(_LISTED)]
+    if not shortage:
+        held.append("an unknown amount of activations and other tensors")
+    return f"{_START}{situation.text}.\n  In use: {', '.join(held)}.\n  Next: {remedy}"
+
+
+def _remedy_for_other_memory(shortage: Shortage, lasting_bytes: int) -> str | None:
+    """Returns None if the activations are the cause."""
+    if advice := allocator.advice(shortage):
+        return advice
+    if shortage.outside >= max(
+        _LARGE_SHARE * shortage.capacity, shortage.requested - shortage.free
+    ):
+        return "Look for other processes on this GPU, with nvidia-smi."
+    if lasting_bytes < _DOMINANT_SHARE * shortage.needed:
+        return None
+    is_sharded = any(model.gathers for model in watched.models())
+    how = "over more GPUs" if is_sharded else "with FSDP or ZeRO"
+    return (
+        f"Splitting shrinks only activations. Shard the weights and the optimizer state {how}, "
+        "or move idle models to the CPU."
+    )
