@@ -13,6 +13,7 @@
 #include <deque>
 #include <list>
 #include <mutex>
+#include <utility>
 #include <vector>
 
 #include "mock.h"
@@ -59,6 +60,8 @@ struct CUstream_st {
 struct CUevent_st {
     int device = 0;
     double recorded_at = 0;
+    uint64_t polled_after = 0; // this many launches of the process
+    int failed_polls = 0;      // since then
     mock::Clock clock;
 };
 
@@ -71,6 +74,9 @@ using Lock = std::unique_lock<std::mutex>;
 
 constexpr size_t ACCESSES_MAX = 1 << 16;
 constexpr uint64_t NEVER = UINT64_MAX; // the collective that a hung GPU's work follows
+// A host that polls one event this often, and launches nothing in between, waits for it.
+constexpr int POLLS_OF_A_WAIT = 1000;
+constexpr std::chrono::milliseconds PAUSE_OF_A_POLL(1);
 
 struct Access {
     const char *start;
@@ -96,6 +102,7 @@ auto &late_copies = *new std::list<LateCopy>;
 auto &known = *new Clock;   // what the host knows to have finished
 auto &counted = *new Clock; // the work for which a wait has been counted
 int numbered_streams;
+uint64_t launches_so_far;
 uint64_t launched_collectives;
 uint64_t finished_collectives;
 bool has_hung;
@@ -133,6 +140,7 @@ void add_work(Stream &stream)
     stream.clock.join(known);
     stream.clock.ticks.resize(numbered_streams);
     stream.clock.ticks[stream.number]++;
+    launches_so_far++;
 }
 
 // Like a real GPU, it waits for as long as a peer does not come. PyTorch's watchdog ends that.
@@ -470,7 +478,20 @@ extern "C" cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t 
 extern "C" cudaError_t cudaEventQuery(cudaEvent_t event)
 {
     Lock lock(streams_mutex);
-    return poll(event->clock, event->recorded_at);
+    if (poll(event->clock, event->recorded_at) == cudaSuccess)
+        return cudaSuccess;
+    if (std::exchange(event->polled_after, launches_so_far) != launches_so_far)
+        event->failed_polls = 0;
+    if (++event->failed_polls < POLLS_OF_A_WAIT)
+        return cudaErrorNotReady;
+
+    // The host spins, as some of PyTorch's waits for NCCL do. Its peers need the core.
+    const Clock clock = event->clock;
+    auto has_ended = [&] { return finished_collectives >= clock.collective; };
+    if (!collective_ended.wait_for(lock, PAUSE_OF_A_POLL, has_ended))
+        return cudaErrorNotReady;
+    learn(clock);
+    return cudaSuccess;
 }
 
 extern "C" cudaError_t cudaEventSynchronize(cudaEvent_t event)
