@@ -1,0 +1,90 @@
+"""Runs a recipe once, with a process for each mock GPU."""
+
+import importlib
+import os
+import socket
+import sys
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+import mock_gpu
+from dry_run import operations, ranks, timeline
+from suite.gpu_ranks import run_on_gpus
+from turns.support import set_variable
+
+from whole_jobs import stand_ins
+from whole_jobs.catalogue import RECIPES
+from whole_jobs.observer import LAST_STEP, STEP_BEFORE, Observer, Phase
+from whole_jobs.recipes import common
+
+
+class Job(NamedTuple):
+    name: str
+    gpus: int
+    is_split: bool
+    length: int
+    layers: int
+
+    def __str__(self):
+        kind = "split" if self.is_split else "plain"
+        size = f"{self.length} {RECIPES[self.name].unit}, {self.layers} layers"
+        return f"{self.name}, {kind} on {self.gpus}, {size}"
+
+
+class Result(NamedTuple):
+    phases: dict[str, Phase]  # each from the rank with the highest peak
+    seconds: float  # estimated, of the last step
+    reported_share: float | None  # the largest that `explain` gives on a rank
+
+    @property
+    def activations(self):
+        """The last step's peak above the memory that is held between steps."""
+        return self.phases[LAST_STEP].peak - self.phases[STEP_BEFORE].left
+
+
+def run(job, gpus=run_on_gpus, logs=None, finds_holders=False):
+    """Returns the job's `Result`. The ranks' output goes to a file in `logs`, if that is given."""
+    module = f"whole_jobs.recipes.{RECIPES[job.name].module}"
+    log = logs and Path(logs, "-".join(str(job).replace(",", "").split()) + ".log").resolve()
+    with tempfile.TemporaryDirectory() as folder:
+        arguments = job, module, folder, log, finds_holders
+        by_rank = gpus(_rank, *arguments, workers=job.gpus, env=_variables(job), imports=[module])
+    phases, steps, shares = zip(*by_rank, strict=True)
+    steps = operations.with_median_host(list(map(operations.without_plans, steps)))
+    return Result(
+        {name: max((x[name] for x in phases), key=lambda x: x.peak) for name in phases[0]},
+        max(rank.seconds for rank in timeline.replay(steps)),
+        None if None in shares else max(shares),
+    )
+
+
+def _variables(job):
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    return {
+        **ranks.SETTINGS,
+        **mock_gpu.settings(memory_mib=1 << 20),
+        "LOCAL_WORLD_SIZE": str(job.gpus),
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(port),
+        "TOKENIZERS_PARALLELISM": "false",
+    }
+
+
+def _rank(job, module, folder, log, finds_holders):
+    recipe = RECIPES[job.name]
+    os.chdir(folder)
+    if log:
+        with log.open("a") as file:
+            os.dup2(file.fileno(), sys.stdout.fileno())
+            os.dup2(file.fileno(), sys.stderr.fileno())
+    observer = common.log = Observer(job.is_split, finds_holders)
+    stand_ins.install()
+    if job.is_split:
+        if recipe.shards_weights:
+            os.environ["SEQSYNC_SPLIT_CALLS"] = "all"
+        set_variable(job.gpus)
+    sys.argv = [module, f"--length={job.length}", f"--layers={job.layers}", *recipe.arguments]
+    importlib.import_module(module).main()
+    return observer.phases, observer.operations, observer.reported_share

@@ -1,0 +1,62 @@
+"""The recipes' options, and the log to which they report their phases."""
+
+import argparse
+import contextlib
+import os
+
+import torch
+
+STEPS = 2  # the first one creates the optimizer's state
+
+
+class Log:
+    """Prints the peak of each phase. The benchmark puts its own log in place of this one."""
+
+    def watch(self, model):
+        """Receives the model that will be trained."""
+
+    def end_phase(self, name):
+        print(f"rank {rank()}, {name}: {torch.cuda.max_memory_allocated() / 2**30:.2f} GiB")
+        torch.cuda.reset_peak_memory_stats()
+
+
+log = Log()
+
+
+def rank():
+    return int(os.environ["RANK"])
+
+
+def ranks():
+    return int(os.environ["WORLD_SIZE"])
+
+
+def device():
+    return torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+
+
+def start(description, **defaults):
+    """Selects the GPU and returns the options. Each keyword adds one."""
+    parser = argparse.ArgumentParser(description=description)
+    parser.add_argument("--length", type=int, required=True)
+    parser.add_argument("--layers", type=int, required=True)
+    for name, value in defaults.items():
+        parser.add_argument(f"--{name}", type=type(value), default=value)
+    torch.cuda.set_device(device())
+    torch.manual_seed(0)
+    return parser.parse_args()
+
+
+@contextlib.contextmanager
+def on_gpu(dtype=torch.bfloat16):
+    """Creates tensors on the GPU, in place of `from_pretrained(dtype=...).to(device)`."""
+    torch.set_default_dtype(dtype)
+    try:
+        with device():
+            yield
+    finally:
+        torch.set_default_dtype(torch.float32)
+
+
+def trainable(model):
+    return [weight for weight in model.parameters() if weight.requires_grad]

@@ -1,0 +1,34 @@
+"""TRL's SFTTrainer trains a LoRA on Qwen3-8B under DDP. The length is in tokens."""
+
+from datasets import Dataset
+from trl import SFTConfig, SFTTrainer
+
+from whole_jobs.recipes import common, language
+
+
+def documents(count, tokens):
+    ids = [language.document(tokens).numpy() for _ in range(count)]
+    return Dataset.from_dict({"input_ids": ids, "labels": ids})
+
+
+def main():
+    options = common.start(__doc__)
+    config = SFTConfig(
+        max_length=None, dataset_kwargs={"skip_prepare_dataset": True}, **language.TRAINING
+    )
+    trainer = SFTTrainer(
+        language.qwen(options.layers),
+        config,
+        train_dataset=documents(common.ranks() * common.STEPS, options.length),
+        eval_dataset=documents(common.ranks(), options.length),
+        processing_class=language.tokenizer(),
+        peft_config=language.lora(),
+        callbacks=[language.Phases()],
+    )
+    trainer.train()
+    trainer.save_model()
+    common.log.end_phase("save")
+
+
+if __name__ == "__main__":
+    main()
