@@ -34,6 +34,7 @@ from seqsync.torch._internals.private_names import (
 )
 from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.interop import functions, traced
+from seqsync.torch._split.turns import writes
 
 FEATURES = {name: x for name, x in vars(private_names).items() if isinstance(x, Feature)}
 NEWEST = versions.NEWEST_TESTED["torch"]
@@ -238,6 +239,7 @@ def in_dispatch_mode(compat):
 USES = {
     "PROFILER": lambda compat: compat.is_profiling(),
     "RETAIN_GRAPH": lambda compat: compat.may_retain_graph(),
+    "SAVES": lambda _: writes.stopping_at_files(),
     "SELECTIVE": in_dispatch_mode,
     "STORAGE_USERS": lambda compat: compat.owns_storage(torch.ones(1)),
     "TRANSFORMS": in_vmap,

@@ -24,7 +24,7 @@ from seqsync.torch._internals.compat import buffers_of, parameters_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Samples
 from seqsync.torch._sharded import moves
-from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
+from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.logits import head
 from seqsync.torch._sharded.lone_reads import reads
@@ -45,6 +45,7 @@ from seqsync.torch._sharded.tensor import (
 )
 
 WHOLE_BYTES = 1 << 20  # an output up to this size is gathered, so that one rank can read it alone
+LARGE_BYTES = 16 << 20  # in a turn, an output from this size on goes to its owner alone
 
 
 def complete(
@@ -100,6 +101,8 @@ class _Converter:
         if call.in_forward:  # a recomputation has entered the backward pass already
             self._watch_for_backward(x)
         is_large = is_split(x) and _is_large(path, x, self._small_bytes)
+        if running.turn and self.converted:  # the script may never read a further output
+            is_large |= is_split(x) and x.nbytes >= LARGE_BYTES
         has_token_rows = path.startswith("router_logits") and x.ndim == 2
         if self._samples is not None and not has_token_rows:
             total = sum(self._samples.counts)

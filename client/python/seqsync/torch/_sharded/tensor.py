@@ -24,13 +24,11 @@ from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
-from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.placement import Axes, Placement, Split, SplitOrWhole, deciding_axis
 from seqsync.torch._sharded.reporting.activations import measuring
 from seqsync.torch._sharded.semantics import geometry
-from seqsync.torch._transport.group import linear_map
 
 if TYPE_CHECKING:
     from seqsync.torch._sharded.attention.masks import MaskInfo
@@ -163,8 +161,10 @@ class Sharded(Tensor):
     @classmethod
     @compat.never_begins_graph  # or each operator of an uncaptured function would get its own
     def __torch_function__(
-        cls, func: object, types: object, args: object = (), kwargs: Any = None
+        cls, func: object, types: Any, args: object = (), kwargs: Any = None
     ) -> Any:
+        if len(types) > 1 and any(issubclass(kind, Uncomputed) for kind in types):
+            args, kwargs = compat.tree_map_only(Uncomputed, lambda x: x.computed(), (args, kwargs))
         return Sharded.on_function(func, args, kwargs or {})
 
     @classmethod
@@ -416,20 +416,6 @@ def _in_other_layout(x: Sharded, axes: Axes, placement: Placement | None) -> Ten
 def full_tensor(x: Any) -> Any:
     """Returns all of `x` as a plain tensor, which must not be written. Other values pass."""
     return to_local(x) if type(x) is Sharded else x
-
-
-def whole_on_rank(x: Sharded, rank: int) -> Tensor:
-    """Returns all of the split `x` on `rank`, and an empty tensor elsewhere. Collective.
-
-    The gradient that `rank` passes to it is the whole one.
-    """
-    x = filled(x)
-    call, source = x.call, x.placement
-    target = call.placement(Runs([rank], [source.total]), source.basis, source.shape)
-    local = to_local(x, x.axes, source)
-    local = linear_map(local, Tensor.detach, lambda grad: grad * call.group.size)
-    moved = moves.convert(call, local, x.shape, (x.axes, source), (x.axes, target))
-    return moved.reshape(x.shape) if call.group.rank == rank else moved
 
 
 def gathered_copy(x: Tensor) -> Tensor:

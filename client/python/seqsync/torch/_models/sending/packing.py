@@ -22,6 +22,14 @@ from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
 
 
+class SentLate(Tensor):
+    """Marks a tensor without memory of its own, whose values `broadcast` need not send at once."""
+
+
+# It gets such a tensor (None on the receivers), a meta tensor like it, and its device.
+StandIn = Callable[[Tensor | None, Tensor, torch.device], Tensor]
+
+
 class Packed(NamedTuple):
     """Holds a value as a pickle that refers to its tensors by their position."""
 
@@ -46,7 +54,7 @@ class _Pickler(pickle.Pickler):
 
     def persistent_id(self, value: object) -> tuple[bool, int] | None:
         is_tensor = isinstance(value, Tensor)
-        if self._to_send:
+        if self._to_send and not isinstance(value, SentLate):
             if isinstance(value, nn.Module | torch.Generator) or is_tensor and not is_dense(value):
                 raise TypeError(f"a {type(value).__name__} belongs to one rank")
         is_reference = isinstance(value, torch.device) or (not self._to_send and self._keeps(value))
@@ -133,18 +141,29 @@ class _Header(NamedTuple):
     dtype: torch.dtype
     device: torch.device
     requires_grad: bool
+    is_late: bool
 
     @classmethod
     def of(cls, x: Tensor) -> _Header:
-        dense = x if x.is_contiguous() else torch.empty_like(x)
-        return cls(x.shape, dense.stride(), x.dtype, x.device, x.requires_grad)
+        dense = x if x.is_contiguous() else torch.empty_like(x, device="meta")
+        is_late = isinstance(x, SentLate)
+        return cls(x.shape, dense.stride(), x.dtype, x.device, x.requires_grad, is_late)
+
+    def empty(self, device: torch.device | str | None) -> Tensor:
+        return torch.empty_strided(self.shape, self.strides, dtype=self.dtype, device=device)
 
 
-def broadcast(group: Group, source: int, packed: Packed | None, device: torch.device) -> Packed:
+def broadcast(
+    group: Group,
+    source: int,
+    packed: Packed | None,
+    device: torch.device,
+    stand_in: StandIn | None = None,
+) -> Packed:
     """Returns a copy of what the rank `source` passes. The others pass None. Collective.
 
     Its tensors are new leaves. This rank's `device` takes the place of the source's accelerator,
-    and None that of any other reference.
+    and None that of any other reference. `stand_in` replaces each `SentLate`.
     """
 
     def local(remote: torch.device | None) -> torch.device | None:
@@ -157,12 +176,13 @@ def broadcast(group: Group, source: int, packed: Packed | None, device: torch.de
     data, headers, devices = group.objects(message)[source]
     tensors = []
     for i, header in enumerate(headers):
-        x = torch.empty_strided(
-            header.shape, header.strides, dtype=header.dtype, device=local(header.device)
-        )
-        if x.numel():
-            if packed:
-                x.copy_(packed.tensors[i].detach())
+        original = packed.tensors[i].detach() if packed else None
+        place = local(header.device) or device
+        if stand_in and header.is_late:
+            x = stand_in(original, header.empty("meta"), place)
+        elif (x := header.empty(place)).numel():
+            if original is not None:
+                x.copy_(original)
             group.transport.broadcast(x, source)
         tensors.append(x.requires_grad_(header.requires_grad))
     return Packed(data, tensors, list(map(local, devices)))

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._core.containers import SCALARS
-from seqsync.torch._models.sending.packing import can_send, is_dense
+from seqsync.torch._models.sending.packing import SentLate, can_send, is_dense
 
 CONTAINERS = list, tuple, dict, set, frozenset, deque
 _COPIED = frozenset({list, dict, set, deque, OrderedDict, defaultdict, Counter})
@@ -26,7 +26,7 @@ def is_scalar(value: object) -> bool:
 def is_data(value: Any) -> bool:
     """Returns whether `value` consists of tensors, arrays and scalars. Parameters do not count."""
     kind: type = type(value)
-    if kind in SCALARS:
+    if kind in SCALARS or issubclass(kind, SentLate):
         return True
     if kind is Tensor:
         return is_dense(value)

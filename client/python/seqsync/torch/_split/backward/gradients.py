@@ -39,10 +39,12 @@ class _Handle(torch.autograd.Function):
 class Outputs:
     """Stands for the outputs of a graph until its backward pass.
 
-    It keeps their shapes but not their values, so that their memory can be freed.
+    It keeps their shapes but not their values, so that their memory can be freed. The zeros of
+    those at the positions `large` take no memory either.
     """
 
-    def __init__(self, tensors: Sequence[Tensor]) -> None:
+    def __init__(self, tensors: Sequence[Tensor], large: Sequence[int] = ()) -> None:
+        self._large = large
         self._given: list[list[Tensor]] = [[] for _ in tensors]
         self._zeros = [x.new_zeros(()).expand(x.shape) for x in map(Tensor.detach, tensors)]
         # Autograd orders nodes by a counter of their thread. These are made on that of the forward
@@ -52,7 +54,8 @@ class Outputs:
 
     def zero(self, position: int) -> Tensor:
         """Returns a gradient of zeros for the output at `position`."""
-        return self._zeros[position].contiguous()
+        zero = self._zeros[position]
+        return zero if position in self._large else zero.contiguous()
 
     def zeros(self) -> list[Tensor]:
         return list(map(self.zero, range(len(self._zeros))))

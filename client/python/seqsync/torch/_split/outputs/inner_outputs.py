@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor
+from torch.autograd.graph import GradientEdge
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
@@ -57,6 +58,12 @@ def find_inner(tensors: Sequence[Tensor]) -> list[bool]:
         each for node in nodes if node is not None for each, _ in node.next_functions
     )
     return [node in earlier for node in nodes]
+
+
+def _stands_for(wanted: object, x: Tensor) -> bool:
+    if isinstance(wanted, GradientEdge):
+        return wanted.node is x.grad_fn and wanted.output_nr == x.output_nr
+    return wanted is x
 
 
 class _Output(NamedTuple):
@@ -111,7 +118,7 @@ class InnerOutputs:
                 self._earlier[position] = x.grad
             elif x is not None and x.retains_grad:
                 uses.append("retain_grad()")
-            if x is not None and any(x is each for each in inputs):
+            if x is not None and any(_stands_for(each, x) for each in inputs):
                 uses.append("the backward pass")
             if uses:
                 raise UnsupportedError(

@@ -1,14 +1,15 @@
 """Takes what a turn has produced out of its graph, and gives it to the owner's script.
 
 That is the return value, and whatever the call has left in attributes, variables and arguments.
-All of it becomes whole, since the owner's script runs alone. Logits are too large for that, so
-their owner gets the operands of the head, and computes what it reads (`logits/`).
+Small tensors become whole, since the owner's script runs alone. Large ones go only to the owner,
+and only when it needs them (delivery.py). For logits, it gets the operands of the head, and
+computes what it reads (`logits/`).
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeGuard
 
 from torch import Tensor
@@ -16,16 +17,19 @@ from torch import Tensor
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core.averaging.owners import full_shape
 from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._models import outputs
 from seqsync.torch._models.sending import contents, own_logits
 from seqsync.torch._models.sending.packing import pack
 from seqsync.torch._models.sending.snapshot import Edits
 from seqsync.torch._sharded.call import agreed, source_line
 from seqsync.torch._sharded.logits.head_chunks import Transform
-from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split, whole_on_rank
+from seqsync.torch._sharded.tensor import Sharded, current, full_tensor, is_split
 from seqsync.torch._split.outputs import logits
 from seqsync.torch._split.outputs.caches import is_cache
+from seqsync.torch._split.outputs.delivery import Deliveries
 from seqsync.torch._split.outputs.inner_outputs import GradientTap, InnerOutputs, find_inner, tap_of
 from seqsync.torch._split.outputs.logits.tensor import LARGE_BYTES
+from seqsync.torch._split.outputs.route import Route
 from seqsync.torch._transport.group import Group
 
 _VOCABULARY = 1 << 13  # the fewest classes that are taken for one; features are narrower
@@ -42,7 +46,7 @@ class Results:
         edits: What it has changed in containers.
         written: The tensors among its arguments that it has changed in place, by position.
         replace_cache: Gives the stand-in for each KV cache, if the script has asked for none.
-        owner: The only rank that needs them. With None, all do.
+        owner: The only rank that needs them.
     """
 
     def __init__(
@@ -52,7 +56,7 @@ class Results:
         edits: Edits,
         written: dict[int, Tensor],
         replace_cache: Callable[[int, object], object] | None = None,
-        owner: int | None = None,
+        owner: int = 0,
     ) -> None:
         common = _common_paths(group, edits)
         self._other_edits = {path: x for path, x in edits.items() if path not in common}
@@ -66,22 +70,19 @@ class Results:
         # For each tensor, the steps and the number of operands of its head, if it has one.
         self._heads: list[tuple[Sequence[Transform], int] | None] = []
         self.tensors: list[Tensor] = []
-        self.only_on_owner: set[int] = set()  # the positions of those that are empty elsewhere
-        sources = []
+        self.large = Deliveries(group, owner)  # for which `tensors` has this rank's shards
+        names = _names_of(value, {path: edits[path] for path in common})
         with agreed():
-            for x in packed.tensors:
-                steps, operands = _parts_of_logits(x)
-                sources.append(operands[0] if operands else _source_of(x))
-                self._heads.append((steps, len(operands)) if operands else None)
-                if operands:
-                    self.tensors += map(full_tensor, operands)
-                elif owner is not None and _are_large_logits(x):
-                    _warn_of_whole_logits(x)
-                    self.only_on_owner.add(len(self.tensors))
-                    self.tensors.append(whole_on_rank(x, owner))
-                else:
-                    self.tensors.append(full_tensor(x))
+            parts = [(x, *_parts_of_logits(x)) for x in packed.tensors]
+            sources = [operands[0] if operands else _source_of(x) for x, _, operands in parts]
             self._are_inner = find_inner(sources)
+            main = _main_outputs(value, itertools.compress(packed.tensors, self._are_inner))
+            for x, steps, operands in parts:
+                self._heads.append((steps, len(operands)) if operands else None)
+                if id(x) in main and not operands and _are_large_logits(x):
+                    _warn_of_whole_logits(x)
+                for each in operands or [x]:
+                    self._add(each, names.get(id(x), "an output"), is_lazy=id(x) not in main)
             others = [(i, x) for i, x in enumerate(packed.tensors) if not self._heads[i]]
             self._retaining = [i for i, x in others if x.retains_grad]  # as the model has asked
             self.taps: dict[int, GradientTap] = {
@@ -90,6 +91,17 @@ class Results:
         self._with_tap = set(self.taps)
         self._inner_ids = {id(packed.tensors[i]) for i in self.taps}
         self.inner = InnerOutputs()  # among those that `unpack` has returned
+
+    def _add(self, x: Tensor, name: str, is_lazy: bool) -> None:
+        if _is_large(x):
+            self.tensors.append(self.large.add(len(self.tensors), x, name, is_lazy))
+        else:
+            self.tensors.append(full_tensor(x))
+
+    def differentiable(self) -> tuple[list[Tensor], list[Route | None]]:
+        """Returns the tensors that need a gradient, and the route of each that is a shard."""
+        used = [i for i, x in enumerate(self.tensors) if x.requires_grad]
+        return [self.tensors[i] for i in used], list(map(self.large.routes.get, used))
 
     def leaves_inner_tensor(self, value: object) -> bool:
         """Returns whether an activation has left the call outside its return `value`."""
@@ -131,6 +143,29 @@ def _parts_of_logits(x: Tensor) -> tuple[Sequence[Transform], Sequence[Tensor]]:
 def _source_of(x: Tensor) -> Tensor:
     """Returns the sharded tensor behind a small output that the split call has gathered."""
     return x.origin.source if type(x) is Sharded and x.origin else x
+
+
+def _main_outputs(value: object, inner: Iterable[Tensor]) -> set[int]:
+    """Returns the ids of the outputs that the script gets as plain tensors, for any kernel.
+
+    They are the first one of floats, and those that only the script's loss can give a gradient.
+    """
+    returned = [x for x in tensors_of([value]).values() if x.dtype.is_floating_point]
+    trained = {id(x) for x in returned if x.requires_grad}
+    return trained.difference(map(id, inner)).union(map(id, returned[:1]))
+
+
+def _names_of(value: object, edits: Edits) -> dict[int, str]:
+    """Returns where the script finds each tensor, by its id."""
+    changed = {path or "model": edit for path, edit in edits.items()}
+    return {id(x): name for name, x in tensors_of(changed | {"output": value}).items()}
+
+
+def _is_large(x: Tensor) -> TypeGuard[Sharded]:
+    if not is_split(x) or x.nbytes < outputs.LARGE_BYTES or x.dtype.is_complex:
+        return False
+    is_float8 = x.dtype.is_floating_point and x.dtype.itemsize == 1  # which has no indexing
+    return not is_float8 and is_split(current(x))
 
 
 def _are_large_logits(x: Tensor) -> TypeGuard[Sharded]:

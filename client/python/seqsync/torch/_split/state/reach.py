@@ -46,6 +46,7 @@ from seqsync.torch._core.containers import SCALARS
 from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models.sending import contents, objects
 from seqsync.torch._models.sending.contents import Names
+from seqsync.torch._models.sending.packing import SentLate
 from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable
 from seqsync.torch._split.state import other_threads
 from seqsync.torch._split.state.large import interception, sizes
@@ -434,7 +435,7 @@ def _describe_outlet(path: str, x: Any) -> str | None:
 
 def _can_be_sent(x: Any) -> bool:
     if isinstance(x, Tensor | np.ndarray):
-        return is_data(x) and x.nbytes <= _SENT_BYTES
+        return is_data(x) and (isinstance(x, SentLate) or x.nbytes <= _SENT_BYTES)
     if isinstance(x, CONTAINERS):
         return is_data(x)
     return not callable(x) and is_data(x)

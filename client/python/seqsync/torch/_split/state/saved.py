@@ -30,7 +30,7 @@ from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.sending import contents, own_device, snapshot
 from seqsync.torch._models.sending.contents import Edit, Key
-from seqsync.torch._models.sending.packing import pack
+from seqsync.torch._models.sending.packing import SentLate, pack
 from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, Swap, View
 from seqsync.torch._models.sending.values import stable_copy
 from seqsync.torch._sharded.call import running
@@ -56,7 +56,7 @@ class Lent(NamedTuple):
     values: dict[str, dict[Any, Any]]  # by the path of their table, and their key
     keys: dict[str, list[Any]]  # all that those tables have
     generators: View
-    with_graph: list[tuple[str, Any]]  # those that need a gradient, by table and key
+    with_graph: list[tuple[str, Any]]  # those that need a gradient or are lazy, by table and key
     large: Catalog
 
 
@@ -157,7 +157,8 @@ class SavedState:
         digests: dict[Any, object] = {path: repr(values) for path, values in scalars.items()}
         copies: dict[int, Any] = {}
         data = {place: stable_copy(x, copies) for place, x in reach.data.items()}
-        digests.update(self._descriptions(data))
+        always_sent = set(with_graph)
+        digests.update(self._descriptions({k: x for k, x in data.items() if k not in always_sent}))
         digests.update(self.large.digests())
         digests.update({path: _digest(state) for path, state in generators.items()})
         places = snapshot.differing(group, digests).union(with_graph)
@@ -435,6 +436,8 @@ def _is_copied(x: Any, weights: set[int], at_any_size: bool) -> bool:
         return x.flags.writeable and x.size <= _COPIED_ELEMENTS
     if not isinstance(x, Tensor):
         return True
+    if isinstance(x, SentLate):  # a pass gets a stand-in
+        return False
     if x.is_inference() and not torch.is_inference_mode_enabled():  # so it cannot be written
         return False
     if x.requires_grad or 0 in x.stride() or x.data_ptr() in weights:
@@ -463,7 +466,9 @@ def _is_own_work(value: object) -> bool:
 
 
 def _has_graph(value: object) -> bool:
-    return any(isinstance(x, Tensor) and x.requires_grad for _, x in mutables_in("", value))
+    """Counts a lazy tensor too, since its owner must use the same stand-in as the other ranks."""
+    tensors = (x for _, x in mutables_in("", value) if isinstance(x, Tensor))
+    return any(x.requires_grad or isinstance(x, SentLate) for x in tensors)
 
 
 def _digest(state: Any) -> int:

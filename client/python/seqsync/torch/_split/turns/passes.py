@@ -35,10 +35,14 @@ from seqsync.torch._split.backward import gradients, local_gradients, weight_hoo
 from seqsync.torch._split.backward.gradients import Grads, Outputs
 from seqsync.torch._split.calls.watched import WatchedModel
 from seqsync.torch._split.outputs.caches import UnaskedCache
+from seqsync.torch._split.outputs.delivery import Deliveries
 from seqsync.torch._split.outputs.inner_outputs import GradientTap
+from seqsync.torch._split.outputs.lazy import LazyTensor
 from seqsync.torch._split.outputs.results import Results
+from seqsync.torch._split.outputs.route import Route
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.tokens import sizes_of
+from seqsync.torch._split.state.borrowed import LateTransfers
 from seqsync.torch._split.state.large.lending import Lender
 from seqsync.torch._split.turns import new_memory, writes
 from seqsync.torch._split.turns.operands import Operands
@@ -51,7 +55,7 @@ class Graph(NamedTuple):
 
     leaves: list[Tensor]  # the arguments and attributes that need a gradient
     outputs: Outputs
-    only_on_owner: list[bool]  # for each of those
+    routes: list[Route | None]  # for each of those that is the shard of a large output
     state: View
     taps: dict[int, GradientTap]  # of the results on which others depend, by their position
 
@@ -90,6 +94,8 @@ class Passes:
         self.mutes_hooks = sums_on_owner or model.gathers  # see weight_hooks.py
         # It gets the number of a KV cache among the outputs and that cache, and gives a stand-in.
         self.replace_cache: Callable[[int, object], object] = lambda *_: UnaskedCache(None)
+        self.large: Deliveries | None = None  # the outputs of the first forward pass
+        self._transfers = LateTransfers(self._group, owner)
         self._graph: Graph | None = None
         self._graph_version = model.graph_version
         self._history: History | None = None  # before the first forward pass
@@ -119,6 +125,7 @@ class Passes:
             request.trainable_as_at_call(),
             self._inside_fsdp1(phase),
             compat.outside_ddp(),
+            patched(self._transfers, "are_possible", True),
             patched(self._runtime.weights, "unused", request.unused),
             naming_owner(self._runtime.group, self.owner),
         ):
@@ -175,7 +182,7 @@ class Passes:
         return stack
 
     def _receive(self) -> list[Packed]:
-        return self._request.receive(self.owner)
+        return self._request.receive(self.owner, self._transfers.stand_in)
 
     def _call(self, inputs: Inputs, pickled_bytes: int) -> object:
         """Runs the model, and notes how many tokens such inputs have."""
@@ -208,39 +215,64 @@ class Passes:
         random_states, lent = state.unpack()
         view, copies = request.state.view_of(lent, self.is_own, device)
         watch = _Copies(copies | containers_in(inputs), arguments.tensors)
+        borrowed = _Copies({}, [x for x in state.tensors if isinstance(x, LazyTensor)])
 
         log = OperandLog()
         with request.state.installed(view) as (end, edits), operand_log.recording(log):
             streams.set_states(device, random_states)
             value = self._call(inputs, len(arguments.data))
             random_states = streams.get_states(device)
+        if borrowed.written():
+            raise UnsupportedError(
+                "the model has changed a large result of an earlier call in place; assign a new "
+                "tensor instead"
+            )
         edits |= watch.edits()
-        owner = None if derivatives else self.owner
         replace_cache = self.replace_cache if _drops_cache(request.module, inputs) else None
-        results = Results(self._group, value, edits, watch.written(), replace_cache, owner)
+        results = Results(self._group, value, edits, watch.written(), replace_cache, self.owner)
         self._check_results(results, value)
         del value
         for derivative in derivatives:
             with request.state.installed(end):
-                results = self._differentiate(results.tensors, leaves, derivative.unpack())
+                results = self._differentiate(results, leaves, derivative.unpack())
 
-        tensors, results.tensors = results.tensors, []
-        common = [x for i, x in enumerate(tensors) if i not in results.only_on_owner]
+        self._end_log(log, results)
+        self._keep_graph(results, leaves, end)
+        return ForwardResult(results, self._hand_over(results), end, random_states)
+
+    def _end_log(self, log: OperandLog, results: Results) -> None:
+        request = self._request
+        common = [x for i, x in enumerate(results.tensors) if i not in results.large.routes]
+        common += results.large.samples(results.tensors)
         log.add_outputs(type(request.module).__name__, common, self._model.line)
         # A whole pass logs no operators, so its owner goes by the turns.
         if (self.is_own or request.runs_whole) and self._first is None:
             self._note_unused_weights(log)
         self._model.has_tensor_hooks |= log.has_tensor_hooks
-        self._unchecked = Operands(log, device, self._model.arithmetic)
-        used = [i for i, x in enumerate(tensors) if x.requires_grad]
-        only_on_owner = [i in results.only_on_owner for i in used]
+        self._unchecked = Operands(log, request.stream_device, self._model.arithmetic)
+
+    def _keep_graph(self, results: Results, leaves: list[Tensor], state: View) -> None:
+        tensors, routes = results.differentiable()
+        outputs = Outputs(tensors, [i for i, route in enumerate(routes) if route])
         taps, results.taps = results.taps, {}
-        self._graph = Graph(leaves, Outputs([tensors[i] for i in used]), only_on_owner, end, taps)
-        del common
+        self._graph = Graph(leaves, outputs, routes, state, taps)
         if self.is_own and self._first is None:
             self._unlink_unused(leaves)
-        tensors = [x.detach().requires_grad_(x.requires_grad) for x in tensors if self.is_own]
-        return ForwardResult(results, tensors, end, random_states)
+
+    def _hand_over(self, results: Results) -> list[Tensor]:
+        """Returns the owner's tensors as leaves. Nobody gets those of a repeated pass."""
+        tensors, results.tensors = results.tensors, []
+        if self.large:
+            results.large.discard()
+            return []
+        tensors = results.large.hand_over(tensors)
+        self.large = results.large
+        return [x.detach().requires_grad_(x.requires_grad) for x in tensors if self.is_own]
+
+    def settle(self) -> None:
+        """Lets the owner's script read its outputs without the other ranks from now on."""
+        if self.large:
+            self.large.settle(self._model.line)
 
     def _check_results(self, results: Results, value: object) -> None:
         """Has an offered call run whole if a hook has taken an activation, as for Grad-CAM.
@@ -266,11 +298,14 @@ class Passes:
             request.unused |= request.state.weights.keep_only(log.weights)
 
     def _differentiate(
-        self, tensors: list[Tensor], leaves: list[Tensor], derivative: Derivative
+        self, results: Results, leaves: list[Tensor], derivative: Derivative
     ) -> Results:
         """Returns the gradients that the script has asked for with `torch.autograd.grad`."""
-        outputs = [x for x in tensors if x.requires_grad]
-        used = [pair for pair in zip(outputs, derivative.grads, strict=True) if pair[1] is not None]
+        used = [
+            (x, route.take(grad) * self._group.size if route else grad)
+            for x, route, grad in zip(*results.differentiable(), derivative.grads, strict=True)
+            if grad is not None
+        ]
         weights = self._model.weights()
         wanted = [*leaves[: derivative.inputs], *(weights[i] for i in derivative.weights)]
         with torch.autocast(self._request.stream_device.type, enabled=False):
@@ -312,6 +347,8 @@ class Passes:
     def drop_graph(self, runs_backward: bool = False, is_checked: bool = True) -> None:
         """Frees the activations. A model that swaps its blocks needs a backward pass for that."""
         graph, self._graph = self._graph, None
+        if self.large:
+            self.large.discard()
         if graph is None or self._graph_version != self._model.graph_version:
             return
         has_hooks = any(map(_has_backward_hooks, self._request.modules))
@@ -376,9 +413,12 @@ class Passes:
                 streams.set_states(device, random_states)
                 self._run_backward(loss, graph.leaves, only, is_last)
                 random_states = streams.get_states(device)
-            results = Results(self._group, None, edits, {})
+            # A checkpoint has assigned its attributes again.
+            results = Results(self._group, None, edits, {}, owner=self.owner)
+            tensors = results.large.hand_over(results.tensors)
+            results.large.settle(self._model.line)
         if self.is_own:
-            self.apply(results.unpack(results.tensors)[1])
+            self.apply(results.unpack(tensors)[1])
         self.check()
         return self._sum_of_gradients(graph.leaves), random_states
 
@@ -389,16 +429,17 @@ class Passes:
             self._request.inner_outputs.set_gradient(position, grad * scale)
 
     def _share(self, grads: Grads, graph: Graph, rest: object) -> tuple[Grads, Any]:
-        """Returns the owner's `grads` and `rest`. It keeps those of outputs that only it has."""
+        """Returns the owner's `grads` and `rest`. For a large output, each gets its shard."""
         sent = None
         if self.is_own:
-            pairs = zip(grads, graph.only_on_owner, strict=True)
-            shared = [True if is_kept and x is not None else x for x, is_kept in pairs]
+            pairs = zip(grads, graph.routes, strict=True)
+            shared = [True if route and x is not None else x for x, route in pairs]
             sent = pack((shared, rest), "a gradient", to_send=True)
         received = broadcast(self._group, self.owner, sent, self._request.stream_device)
         shared, rest = received.unpack()
-        for i in (i for i, x in enumerate(shared) if x is True):
-            shared[i] = grads[i] if self.is_own else graph.outputs.zero(i)
+        for i, route in enumerate(graph.routes):
+            if route and shared[i]:
+                shared[i] = route.scatter(grads[i] if self.is_own else None)
         return shared, rest
 
     def _keeping_gradients(self) -> contextlib.AbstractContextManager[None]:
@@ -414,15 +455,17 @@ class Passes:
         return [p for p in weights if not (p.requires_grad and id(p) in self._request.unused)]
 
     def _scaled(self, grads: Grads, graph: Graph) -> Grads:
-        """Divides the gradients of the outputs in advance, if the model computes in float16.
+        """Gives a shard the group's size times its gradient, as a gather's backward pass does.
 
-        A shard has several times its gradient, which must not overflow float16.
+        That must not overflow float16, so there all gradients are divided in advance.
         """
         if all(grad is None for grad in grads):
-            grads = graph.outputs.zeros()
-        if not self._request.has_float16:
-            return grads
-        return [None if grad is None else grad / self._group.size for grad in grads]
+            return graph.outputs.zeros()
+        size = self._group.size
+        pairs = zip(grads, graph.routes, strict=True)
+        if self._request.has_float16:
+            return [grad if grad is None or route else grad / size for grad, route in pairs]
+        return [grad.mul_(size) if route and grad is not None else grad for grad, route in pairs]
 
     def _divider(self, leaves: list[Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
         """Returns the function that divides each leaf's gradient by the size of the group."""

@@ -18,6 +18,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
+import weakref
 from collections.abc import Iterator
 from typing import Any, NamedTuple, NoReturn
 
@@ -33,7 +34,7 @@ from seqsync.torch._split.backward.gradients import Between, EarlyGradients, Gra
 from seqsync.torch._split.backward.parking import ParkedGradients, drop_gradients
 from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
 from seqsync.torch._split.calls.watched import Meeting, WatchedModel
-from seqsync.torch._split.outputs import logits
+from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.planner import TurnPlan
@@ -187,6 +188,8 @@ class CallInTurns:
         self.model.reducer.before_return()
         self.model.holds.begin()
         self.state.move_to(Phase.HOLDING if self._is_relayed else Phase.RETURNED)
+        if self._latest.large:
+            self._latest.large.interrupt = weakref.WeakMethod(self._fetching)
         if not is_differentiable:
             self._release(None)
         return value
@@ -264,6 +267,8 @@ class CallInTurns:
             self._give_up(obstacle, is_first)
         if turn.is_own:
             self._outcome = outcome
+        if not self._is_relayed:
+            turn.settle()
 
     def _give_up(self, text: str, is_first: bool) -> None:
         """Ends the turns at an obstacle. After the first turn, the call cannot start again."""
@@ -352,6 +357,10 @@ class CallInTurns:
 
     def _vote(self, releases: bool = False, between: Between = Between.NOTHING) -> bool:
         """Waits for the owners of the running turns. Returns whether all bring gradients."""
+        try:
+            self._latest.settle()
+        except Error as error:
+            raise self.model.explained(error) from None
         answers = self.model.meet(Meeting.HOLDER, self._number, releases, between)
         if any(releases for releases, *_ in answers):
             self.state.move_to(Phase.REPLAY)
@@ -359,6 +368,25 @@ class CallInTurns:
         elif self._own_turn in self._unstarted:
             self._early.before_early_turn(Between(max(between for _, between, *_ in answers)))
         return self._is_relayed
+
+    @contextlib.contextmanager
+    def _fetching(self) -> Iterator[None]:
+        """Interrupts the script while the waiting ranks send it an output. They then wait again."""
+        state = self.state
+        with self._lock:
+            self._check_not_failed()
+            if state.phase is not Phase.HOLDING:
+                yield
+                return
+            state.move_to(Phase.RELAY)
+            try:
+                with state.joined():
+                    yield
+            except BaseException as error:
+                self.model.abort(error)
+                state.move_to(Phase.ENDED)
+                raise
+            state.move_to(Phase.HOLDING)
 
     def _release(self, cause: str | None) -> None:
         """Turns a relay into a replay, since this rank's script needs the others."""
@@ -404,7 +432,7 @@ class CallInTurns:
                 f"the backward pass of the call at {self.model.line} runs inside another; call "
                 "backward() from the script itself"
             )
-        grads = [None if grad is None else logits.computed(grad) for grad in grads]
+        grads = [None if grad is None else lazy.computed(grad) for grad in grads]
         if not wish.accumulates:
             return self._differentiate(grads, wish)
         if wish.creates_graph:

@@ -18,11 +18,11 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.sending import contents, own_device
-from seqsync.torch._models.sending.packing import Packed, broadcast, is_dense, pack
+from seqsync.torch._models.sending.packing import Packed, StandIn, broadcast, is_dense, pack
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
 from seqsync.torch._split.backward.gradients import Grads
 from seqsync.torch._split.backward.reducers import FsdpOptions
-from seqsync.torch._split.outputs import logits
+from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import OfferTerms
 from seqsync.torch._split.short.limits import Limits
@@ -31,9 +31,11 @@ from seqsync.torch._split.state.large.lending import read_whole
 from seqsync.torch._split.state.reach import Reach, mutables_in
 from seqsync.torch._split.state.saved import SavedState
 from seqsync.torch._split.turns.threads import Surroundings
+from seqsync.torch._transport.memory import Download
 
 Method = Callable[[Inputs], Any]  # calls the model as the script has
 
+_OFFLOADED_BYTES = 1 << 26  # from this size on, the copy of an argument waits in host memory
 _OF_THREADS = {"threading", "_thread", "tensorboard", "tensorboardX"}  # locks and loggers
 _NOT_SENT = (_packages.PROCESS_OBJECTS - {"torch", "numpy"}) | _OF_THREADS
 
@@ -50,7 +52,7 @@ class Derivative(NamedTuple):
 def pack_arguments(inputs: Inputs, device: torch.device) -> Packed:
     """Packs a call's arguments, or raises an `UnsupportedError` if they cannot be sent."""
     packed = pack(own_device.hidden_in(inputs, device), "an argument", keeps=_stays_on_rank)
-    tensors = list(map(logits.computed, packed.tensors))
+    tensors = list(map(lazy.computed, packed.tensors))
     for x in tensors:
         if not is_dense(x.detach() if type(x) is nn.Parameter else x):
             kind = type(x).__name__ if x.layout == torch.strided else f"{x.layout} tensor"
@@ -198,14 +200,13 @@ class Request:
         request.differentiable = [*self.differentiable, *_differentiable([part])]
         return request
 
-    def receive(self, owner: int) -> list[Packed]:
+    def receive(self, owner: int, stand_in: StandIn) -> list[Packed]:
         """Returns copies of the owner's arguments, state and derivatives. Collective."""
         group = self.runtime.group
         is_own = group.rank == owner
-        received = [
-            broadcast(group, owner, part if is_own else None, self.stream_device)
-            for part in self._parts
-        ]
+        arguments, *others = (part if is_own else None for part in self._parts)
+        received = [broadcast(group, owner, arguments, self.stream_device)]
+        received += [broadcast(group, owner, x, self.stream_device, stand_in) for x in others]
         if is_own:
             self._keep_copies()
         kept = iter(self._kept)
@@ -215,13 +216,14 @@ class Request:
     def copy_own(self) -> list[Packed]:
         """Returns copies of this rank's own arguments and state, without communication."""
         self._keep_copies()
-        return _copies(self._parts)
+        return _copies(self._parts, _plain_copy)
 
     def _keep_copies(self) -> None:
         """Copies the script's tensors once, since it may change them before a replay."""
-        if not self._are_copies:
+        may_repeat = self.has_gradients or self.is_unknown  # the latter for a KV cache
+        if may_repeat and not self._are_copies:
             self._are_copies = True
-            self._parts = _copies(self._parts)
+            self._parts = _copies(self._parts, _offloaded_copy)
 
     def forget_script(self) -> None:
         """Lets go of the script's arguments, once the call has returned."""
@@ -253,9 +255,25 @@ def _differentiable(parts: Sequence[Packed]) -> list[Tensor]:
     return [x for part in parts for x in part.tensors if x.requires_grad]
 
 
-def _copies(parts: Sequence[Packed]) -> list[Packed]:
-    return [part._replace(tensors=list(map(_copy, part.tensors))) for part in parts]
+def _copies(parts: Sequence[Packed], copy_argument: Callable[[Tensor], Tensor]) -> list[Packed]:
+    arguments, *others = parts
+    return [_copied(arguments, copy_argument), *(_copied(x, Tensor.clone) for x in others)]
 
 
-def _copy(x: Tensor) -> Tensor:
-    return x.detach().clone().requires_grad_(x.requires_grad)
+def _copied(part: Packed, clone: Callable[[Tensor], Tensor]) -> Packed:
+    tensors = [clone(x.detach()).requires_grad_(x.requires_grad) for x in part.tensors]
+    return part._replace(tensors=tensors)
+
+
+def _plain_copy(x: Tensor) -> Tensor:
+    return torch.empty_like(x).copy_(x)
+
+
+def _offloaded_copy(x: Tensor) -> Tensor:
+    """Returns a copy that is in host memory if it is large, such as a dense mask or a video."""
+    if not x.is_cuda or x.nbytes < _OFFLOADED_BYTES:
+        return x.clone()
+    geometry = torch.empty_like(x, device="meta")
+    download = Download(x.permute(sorted(range(x.ndim), key=geometry.stride, reverse=True)))
+    source = lazy.Computed(lambda device: download.wait().to(device), is_on_host=True)
+    return lazy.LazyTensor.of(source, geometry, x.device)

@@ -25,9 +25,11 @@ from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Grads
 from seqsync.torch._split.calls.watched import WatchedModel
 from seqsync.torch._split.outputs.caches import UnaskedCache
+from seqsync.torch._split.outputs.lazy import HOST, LazyTensor
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short import head
 from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.state.borrowed import LateTransfers
 from seqsync.torch._split.turns import other_draws, threads
 from seqsync.torch._split.turns.passes import ForwardResult, Graph, Passes
 from seqsync.torch._split.turns.request import Request
@@ -93,8 +95,17 @@ class WholePasses(Passes):
         return contextlib.nullcontext()
 
     def _receive(self) -> list[Packed]:
-        shortest = self._request.receive(self._shortest) if self._all_take_part else []
+        shortest = self._receive_shortest() if self._all_take_part else []
         return self._request.copy_own() if self.is_own else shortest
+
+    def _receive_shortest(self) -> list[Packed]:
+        """Gets its lazy tensors at once, since the ranks will then run different calls."""
+        transfers = LateTransfers(self._runtime.group, self._shortest)
+        transfers.are_possible = True
+        parts = self._request.receive(self._shortest, transfers.stand_in)
+        for x in (x for part in parts for x in part.tensors if isinstance(x, LazyTensor)):
+            x.snapshot().read(HOST)
+        return parts
 
     def _call(self, inputs: dict[str, Any], pickled_bytes: int) -> object:
         with head.deferring(self._heads):

@@ -1,0 +1,271 @@
+"""Defines a tensor whose values are elsewhere, in shards or in host memory, until they are read.
+
+    states = model(x).hidden_states     # none has memory on the GPU
+    states[3][0].detach().float().cpu() # nor does this need any
+    states[-1].mean()                   # loads that one
+    states[-1].mul_(2)                  # gives it memory of its own, for good
+
+It works below autograd, so its graph, hooks and views are those of a plain tensor.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import get_gradient_edge
+
+from seqsync.torch._internals import compat
+from seqsync.torch._models.sending.packing import SentLate
+from seqsync.torch._sharded import operand_log
+from seqsync.torch._sharded.tensor import Uncomputed
+from seqsync.torch._split.outputs.methods import READ_MEMORY, name_of
+
+aten = torch.ops.aten
+HOST = torch.device("cpu")
+
+_NO_MEMORY = (
+    "an extension or an assignment to .data needs the memory of a large output, which seqsync "
+    "loads only when an operator reads it. Pass x.contiguous() in the place of x"
+)
+# These usually precede code that needs a plain tensor, as in `y.data = x.data`.
+_GIVE_PLAIN = "data", "contiguous", "record_stream"
+_RUN_BACKWARD = Tensor.backward, torch.autograd.backward, torch.autograd.grad
+
+
+class Source:
+    """Holds values that never change, in one dense block of memory."""
+
+    is_on_host = False
+
+    def read(self, device: torch.device) -> Tensor:
+        """Returns them on the tensor's own device or on the host. Nothing may write to them."""
+        raise NotImplementedError
+
+
+class Computed(Source):
+    """Gets its values from a function."""
+
+    def __init__(self, compute: Callable[[torch.device], Tensor], is_on_host: bool = False) -> None:
+        self._compute = compute
+        self.is_on_host = is_on_host
+
+    def read(self, device: torch.device) -> Tensor:
+        return self._compute(device)
+
+
+@dataclasses.dataclass
+class _Memory:
+    """Holds what a tensor shares with its views."""
+
+    values: Source | Tensor  # the latter once something may write to them
+    elements: int
+
+
+class LazyTensor(Uncomputed, SentLate):
+    """Stands for a tensor that has no memory on its device yet."""
+
+    geometry: Tensor  # a meta tensor with the same shape, strides, offset and type
+    memory: _Memory
+
+    @staticmethod
+    def of(source: Source, geometry: Tensor, device: torch.device) -> LazyTensor:
+        return _make(_Memory(source, geometry.numel()), geometry, device)
+
+    def computed(self) -> Tensor:
+        self._own_values()
+        with torch.inference_mode(self.is_inference()), torch.enable_grad():
+            view: Tensor = aten.alias(self)
+        return view
+
+    def snapshot(self) -> Source:
+        """Returns its present values, with the strides of its clone."""
+        values = self.memory.values
+        if isinstance(values, Tensor):
+            return Computed(self._read(self.device).clone().to)
+        if self._is_whole:
+            return values
+        return Computed(functools.partial(_convert, values, self.geometry, {}))
+
+    @property
+    def _is_whole(self) -> bool:
+        is_dense = torch.empty_like(self.geometry).stride() == self.geometry.stride()
+        return is_dense and self.geometry.numel() == self.memory.elements
+
+    def _read(self, device: torch.device) -> Tensor:
+        values = self.memory.values
+        return _view(values if isinstance(values, Tensor) else _load(values, device), self.geometry)
+
+    def _own_values(self) -> Tensor:
+        """Returns values that may be written. The first call copies them for all views."""
+        memory = self.memory
+        if isinstance(memory.values, Source):
+            with torch.inference_mode(False), compat.outside_transforms():
+                memory.values = _load(memory.values, self.device).clone()
+            if self.is_cuda:  # the script cannot know that another stream would have to wait
+                torch.cuda.current_stream(self.device).synchronize()
+        return self._read(self.device)
+
+    def _become(self, value: Tensor) -> None:
+        """Takes the memory and the shape of `value`, and keeps its place in autograd's graph."""
+        memory = _Memory(value, value.numel())
+        with compat.without_subclasses(), torch.inference_mode(self.is_inference()):
+            self.data = _make(memory, value, value.device)
+        self.geometry = value
+        self.memory = memory
+
+    @classmethod
+    @compat.uncompiled
+    def __torch_function__(
+        cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if func in _RUN_BACKWARD:
+            return _run_backward(func, args, kwargs)
+        name = name_of(func)
+        is_method = bool(args) and isinstance(args[0], LazyTensor)
+        if is_method and name == "data=":
+            return args[0]._become(computed(args[1]).detach())
+        if is_method and (name in READ_MEMORY or name in _GIVE_PLAIN):
+            x, *rest = args
+            plain = x.computed()
+            if x.is_leaf and name not in _GIVE_PLAIN:  # only a leaf can be copied
+                plain = plain.detach().requires_grad_(x.requires_grad)
+            return func(plain, *rest, **kwargs)
+        if any(kind not in (LazyTensor, Tensor) for kind in types):  # whose rules need plain ones
+            args, kwargs = compat.tree_map_only(LazyTensor, computed, (args, kwargs))
+            return func(*args, **kwargs)
+        with compat.without_subclasses():
+            return func(*args, **kwargs)
+
+    @classmethod
+    @compat.uncompiled
+    def __torch_dispatch__(  # type: ignore[override]
+        cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        with compat.without_subclasses():
+            result = NotImplemented
+            if func.is_view and func is not aten.detach.default:
+                result = func.decompose(*args, **kwargs)  # autograd does so, but for inference
+            if result is NotImplemented:
+                result = _run_without_loading(func, args, kwargs)
+            return _run(func, args, kwargs) if result is NotImplemented else result
+
+
+def computed(x: Tensor) -> Tensor:
+    """Returns a lazy tensor or deferred logits as a plain tensor, and any other as it is."""
+    return x.computed() if isinstance(x, Uncomputed) else x
+
+
+def _make(memory: _Memory, geometry: Tensor, device: torch.device) -> LazyTensor:
+    x: LazyTensor = compat.make_wrapper_subclass(
+        LazyTensor,
+        geometry.shape,
+        strides=geometry.stride(),
+        storage_offset=geometry.storage_offset(),
+        dtype=geometry.dtype,
+        device=device,
+    )
+    compat.forbid_storage(x, _NO_MEMORY)
+    x.geometry = geometry
+    x.memory = memory
+    return x
+
+
+@compat.unrecorded
+def _load(source: Source, device: torch.device) -> Tensor:
+    with torch.inference_mode(False), torch.no_grad(), compat.outside_transforms():
+        return operand_log.paused(lambda: source.read(device))
+
+
+def _view(values: Tensor, geometry: Tensor) -> Tensor:
+    return values.as_strided(geometry.shape, geometry.stride(), geometry.storage_offset())
+
+
+def _convert(
+    source: Source, geometry: Tensor, options: dict[str, Any], device: torch.device
+) -> Tensor:
+    result: Tensor = _view(source.read(device), geometry).to(**options, copy=True)
+    return result
+
+
+def _source_of(x: object) -> Source | None:
+    values = x.memory.values if isinstance(x, LazyTensor) else None
+    return values if isinstance(values, Source) else None
+
+
+def _run_without_loading(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Handles views and copies, which frameworks make of all outputs, read or not."""
+    x, *rest = args
+    name = compat.schema_of(operator).name
+    if name == "aten::copy_" and type(x) is Tensor and (source := _source_of(rest[0])):
+        return x.copy_(rest[0]._read(HOST)) if source.is_on_host else NotImplemented
+    if operator is aten.detach.default:  # whose result must have the same class
+        return _views_of(x, x.geometry)
+    source = _source_of(x)
+    if source is None or not name.startswith("aten::"):
+        return NotImplemented
+    device = kwargs.get("device") or x.device
+    if name.startswith("aten::new_") or name.endswith("_like"):
+        return operator(x.geometry, *rest, **kwargs | {"device": device})
+    if operator.is_view and not any(isinstance(each, Tensor | torch.dtype) for each in rest):
+        return _views_of(x, operator(x.geometry, *rest, **kwargs))
+    if name not in ("aten::clone", "aten::_to_copy") or kwargs.get("pin_memory"):
+        return NotImplemented
+    options = {key: kwargs[key] for key in ("dtype", "memory_format") if kwargs.get(key)}
+    if device != x.device:
+        return x._read(HOST).to(**options, copy=True) if device == HOST else NotImplemented
+    if not x._is_whole:  # the copy of a part must not keep all values alive
+        return NotImplemented
+    if options:
+        source = Computed(functools.partial(_convert, source, x.geometry, options))
+    return LazyTensor.of(source, x.geometry.to(**options, copy=True), device)
+
+
+def _views_of(x: LazyTensor, geometries: Any) -> Any:
+    if any(each.dtype != x.dtype or each.is_neg() for each in compat.tree_leaves(geometries)):
+        return NotImplemented
+    with torch.inference_mode(x.is_inference()):
+        return compat.tree_map_only(Tensor, lambda y: _make(x.memory, y, x.device), geometries)
+
+
+def _run(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Runs `operator` on the values. Those that it may write to, or keep, become permanent."""
+    schema = compat.schema_of(operator)
+    # Only the schemas of ATen are trusted. That of a collective, for one, shows no write.
+    may_alias = operator.is_view or "unsafe" in schema.name or schema.name == "aten::set_"
+    only_reads = schema.name.startswith("aten::") and not may_alias
+    written = compat.written_arguments(operator, args, kwargs)
+    for x in written if only_reads else compat.tree_leaves((args, kwargs)):
+        if isinstance(x, LazyTensor):
+            x._own_values()
+    values, options = compat.tree_map_only(LazyTensor, lambda x: x._read(x.device), (args, kwargs))
+    result = operator(*values, **options)
+    for x, value in zip(written, compat.written_arguments(operator, values, options), strict=True):
+        if isinstance(x, LazyTensor) and not value.is_set_to(x._own_values()):  # as by `squeeze_`
+            x._become(value)
+    return result
+
+
+def _run_backward(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Replaces the lazy tensors among the arguments, since subclasses must work in the pass."""
+
+    def edge(x: LazyTensor) -> object:
+        if func is not torch.autograd.grad:
+            x.retain_grad()
+        with torch.enable_grad():
+            return get_gradient_edge(x)
+
+    if func is torch.autograd.grad:
+        args = args[0], compat.tree_map_only(LazyTensor, edge, args[1]), *args[2:]
+    elif kwargs.get("inputs") is not None:
+        inputs = kwargs["inputs"]
+        inputs = [inputs] if isinstance(inputs, Tensor) else inputs
+        kwargs = kwargs | {"inputs": compat.tree_map_only(LazyTensor, edge, inputs)}
+    args, kwargs = compat.tree_map_only(LazyTensor, computed, (args, kwargs))
+    return func(*args, **kwargs)

@@ -1,0 +1,293 @@
+"""Large outputs and attributes stay in shards or on the host, and every read of them is exact."""
+
+import concurrent.futures
+import copy
+import dataclasses
+import io
+import os
+import pickle
+from unittest import mock
+
+import pytest
+import safetensors.torch
+import torch
+import torch.distributed as dist
+from gpu.test_turns_in_call import compare_on_gpus
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from turns.support import launch as launch
+from turns.support import set_variable
+from turns.support import with_deepspeed as with_deepspeed
+from versions import needs
+
+import seqsync
+from _split.loops import llama
+from _split.short import threshold
+from _split.support import WIDTH, compare
+
+pytestmark = pytest.mark.slow
+thorough = pytest.mark.thorough
+
+
+class Layer(nn.Module):
+    """It keeps its attention map. `memory` says what it does with the output of an earlier call."""
+
+    def __init__(self, memory):
+        super().__init__()
+        self.project = nn.Linear(WIDTH, 3 * WIDTH)
+        self.memory = memory
+        self.history = []
+
+    def forward(self, x):
+        q, k, v = self.project(x).unflatten(2, (3, 2, -1)).permute(2, 0, 3, 1, 4)
+        self.map = (q @ k.mT).softmax(-1)
+        y = x + (self.map @ v).transpose(1, 2).flatten(2)
+        if self.memory == "read" and self.history:
+            y = y + 0.1 * (y * self.history[0]).tanh() + self.history[-1].mean(1, True)
+        if self.memory:
+            self.history = [*self.history[-1:], y.detach()]
+        return y
+
+
+class Net(nn.Module):
+    def __init__(self, memory=None, reentrant=None, layers=3):
+        super().__init__()
+        self.first = nn.Linear(WIDTH, WIDTH)
+        self.blocks = nn.ModuleList(Layer(memory) for _ in range(layers))
+        self.reentrant = reentrant
+
+    def forward(self, x):
+        states = [self.first(x)]
+        for block in self.blocks:
+            if self.reentrant is None:
+                states.append(block(states[-1]))
+            else:
+                states.append(checkpoint(block, states[-1], use_reentrant=self.reentrant))
+        self.turned = (2 * states[1]).mT
+        return states[-1].tanh(), states, (states[2] > 0).long()
+
+
+def note(job, x):
+    """Logs a number that depends on the place of each element."""
+    values = x.detach().cpu().double().flatten()
+    job.log.append((values.abs() * torch.arange(len(values)).sqrt()).mean().item())
+
+
+def assert_lazy(x):
+    assert (type(x) is not torch.Tensor) == bool(os.environ.get("SEQSYNC_SPLIT"))
+
+
+@dataclasses.dataclass
+class Loop:
+    """The ranks read different outputs, before and after the backward pass."""
+
+    habit: str = ""
+    memory: str | None = None
+    reentrant: bool | None = None
+
+    def __call__(self, job):
+        model = job.wrap(lambda: Net(self.memory, self.reentrant))
+        blocks = job.nets[0].blocks
+        kept = []
+        for step in range(3):
+            is_short = self.habit == "short" and step and job.rank
+            x = job.batch(12 if is_short else 61 + 6 * job.rank).requires_grad_()
+            main, states, flags = model(x)
+            turned = job.nets[0].turned
+            assert type(main) is torch.Tensor
+            if step == 0:
+                assert_lazy(blocks[0].map)
+            loss = main.square().mean() + states[(step + job.rank) % 3].cos().mean()
+            loss = loss + self.further_loss(job, x, loss, states, turned)
+            if step == 1 and self.reentrant is None:
+                loss = loss + blocks[job.rank].map.square().sum()
+            job.backward(loss, model)
+            job.step(model)
+            kept += [x.grad, *states, turned, flags, *blocks[0].history]
+            if job.rank == step % 2:
+                note(job, blocks[1].map[0, 1])
+        with torch.inference_mode(), threshold("0"):
+            if job.wrapper == "DDP":
+                kept += [each.flatten(1).to(torch.float64)[:, 3:] for each in model(x)[1]]
+        for x in kept:
+            note(job, x + 0)
+
+    def further_loss(self, job, x, loss, states, turned):
+        job.gathered(loss, self.habit == "replay")
+        if self.habit == "write":
+            earlier, view = turned.clone(), turned.detach()[:, 2]
+            turned.mul_(3).transpose_(1, 2)
+            note(job, earlier)
+            note(job, view)
+            turned.register_hook(lambda grad: 2 * grad)
+            return turned.sin().mean()
+        if self.habit == "derivative":
+            note(job, *torch.autograd.grad(turned.sin().sum(), turned))
+            return torch.autograd.grad(loss, x, create_graph=True)[0].norm()
+        return sum(x.square().mean() for x in states) if self.habit == "all" else 0
+
+
+class NeedsMemory(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return torch.from_dlpack(torch.utils.dlpack.to_dlpack(x)).clone()
+
+
+def saved(x):
+    torch.save(x, file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+
+
+def on_thread(x):
+    def read():
+        if x.is_cuda:
+            torch.cuda.set_device(x.device)
+        return x + 0
+
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        return pool.submit(read).result()
+
+
+def on_two_streams(x):
+    if not x.is_cuda:
+        return x
+    stream = torch.cuda.Stream()
+    stream.wait_stream(torch.cuda.current_stream())
+    with torch.cuda.stream(stream):
+        y = x + 0
+    z = x + 1
+    torch.cuda.synchronize()
+    return y + z
+
+
+def as_data(x):
+    y = x.new_zeros(1)
+    y.data = x.data
+    return y
+
+
+def summed(x):
+    part = x[0, 0, 0, :20]
+    dist.all_reduce(part)
+    return x
+
+
+READERS = [
+    on_thread,
+    on_two_streams,
+    saved,
+    as_data,
+    copy.deepcopy,
+    NeedsMemory.apply,
+    torch.from_dlpack,
+    torch.vmap(torch.sum),
+    lambda x: torch.tensor(x.tolist()),
+    lambda x: pickle.loads(pickle.dumps(x)),
+    lambda x: safetensors.torch.load(safetensors.torch.save({"x": x}))["x"],
+    lambda x: nn.Parameter(x) + 0,
+    lambda x: x.mT.reshape(-1).view(torch.int32).view(torch.float32),
+    lambda x: torch.compile(lambda x: x.sin(), backend="aot_eager", fullgraph=True)(x),
+    summed,
+]
+
+
+def readers(job):
+    model = job.wrap(lambda: Net(layers=len(READERS)))
+    for is_early in True, False:
+        loss = model(job.batch())[0].square().mean()
+        if not is_early:
+            job.backward(loss, model)
+        for read, block in zip(READERS, job.nets[0].blocks, strict=True):
+            assert_lazy(block.map)
+            note(job, read(block.map.detach()))
+        if is_early:
+            job.backward(loss, model)
+    job.step(model)
+
+
+def logits_beside_a_loss(job):
+    model = job.wrap(llama)
+    for step in range(2):
+        ids = (job.batch(300)[..., 0] * 1000).long() % 1024
+        out = model(ids, labels=ids, output_hidden_states=True)
+        assert_lazy(out.hidden_states[1])
+        job.backward(out.loss + (out.logits.logsumexp(-1).mean() if step else 0), model)
+        job.step(model)
+        note(job, out.logits)
+
+
+def gradient_of_an_inner_output(job):
+    model = job.wrap(Net)
+    main, states, *_ = model(job.batch())
+    if os.environ.get("SEQSYNC_SPLIT"):
+        with pytest.raises(seqsync.Error, match="on which another output depends"):
+            torch.autograd.grad(main.sum() + states[1].sum(), states[1])
+    states[1].retain_grad()
+    job.backward(main.square().mean(), model)
+    note(job, states[1].grad)
+    job.step(model)
+
+
+def with_small_limits(function, *arguments):
+    with (
+        mock.patch("seqsync.torch._models.outputs.LARGE_BYTES", 1024),
+        mock.patch("seqsync.torch._models.split_call._small_bytes", lambda *_: 1024),
+        mock.patch("seqsync.torch._split.turns.request._OFFLOADED_BYTES", 256),
+    ):
+        function(*arguments)
+
+
+HABITS = [Loop(habit) for habit in ("replay", "write", "derivative", "all", "short")]
+HABITS += [Loop(memory="kept"), Loop("replay", "read"), Loop(reentrant=True), Loop(reentrant=False)]
+
+
+@pytest.mark.oldest
+def test_a_relay(launch):
+    launch(with_small_limits, compare, 2, [("DDP", Loop("write", "read"))])
+
+
+@thorough
+def test_habits_on_three_ranks(launch):
+    loops = *HABITS, gradient_of_an_inner_output, logits_beside_a_loss
+    launch(with_small_limits, compare, 3, [("DDP", loop) for loop in loops], workers=3)
+
+
+@thorough
+@pytest.mark.oldest
+def test_readers(launch):
+    launch(with_small_limits, compare, 2, [("DDP", readers)])
+
+
+@thorough
+@needs("torch", "2.6", "FSDP2 on CPUs")
+def test_wrappers(launch, with_deepspeed):
+    cases = [(wrapper, Loop("short")) for wrapper in ("FSDP1", "FSDP2", "ZeRO-2", "ZeRO-3")]
+    launch(with_small_limits, compare, 2, cases)
+
+
+@thorough
+def test_on_gpus(gpus, tmp_path):
+    loops = Loop("all"), Loop("replay", "read"), Loop("short"), readers, logits_beside_a_loss
+    gpus(with_small_limits, compare_on_gpus, tmp_path, 2, [("DDP", loop) for loop in loops])
+
+
+def peaks_with_maps(folder):
+    dist.init_process_group(
+        "nccl", f"file://{folder}/store", rank=int(os.environ["RANK"]), world_size=2
+    )
+
+    def peak():
+        model = nn.parallel.DistributedDataParallel(Net(layers=8).cuda())
+        for _ in range(2):
+            torch.cuda.reset_peak_memory_stats()
+            model(torch.zeros(1, 4096, WIDTH, device="cuda"))[0].mean().backward()
+        return torch.cuda.max_memory_allocated()
+
+    plain = peak()
+    set_variable(2)
+    return peak() / plain
+
+
+@thorough
+def test_unread_maps_cost_only_their_shards(gpus, tmp_path):
+    assert max(gpus(peaks_with_maps, tmp_path, env={"MOCK_GPU_WITHOUT_VALUES": "1"})) < 0.65
