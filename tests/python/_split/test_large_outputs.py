@@ -133,6 +133,14 @@ class NeedsMemory(torch.autograd.Function):
         return torch.from_dlpack(torch.utils.dlpack.to_dlpack(x)).clone()
 
 
+def native_code(x):
+    """Nothing announces its read. So it is refused, with a remedy that works."""
+    if os.environ.get("SEQSYNC_SPLIT"):
+        with pytest.raises(RuntimeError, match=r"Pass x\.contiguous\(\)"):
+            torch.utils.dlpack.to_dlpack(x)
+    return torch.from_dlpack(torch.utils.dlpack.to_dlpack(x.contiguous()))
+
+
 def saved(x):
     torch.save(x, file := io.BytesIO())
     return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
@@ -178,7 +186,8 @@ READERS = [
     saved,
     as_data,
     copy.deepcopy,
-    NeedsMemory.apply,
+    lambda x: NeedsMemory.apply(x),
+    native_code,
     torch.from_dlpack,
     torch.vmap(torch.sum),
     lambda x: torch.tensor(x.tolist()),
