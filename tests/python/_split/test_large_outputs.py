@@ -175,8 +175,8 @@ def as_data(x):
 
 
 def summed(x):
-    part = x[0, 0, 0, :20]
-    dist.all_reduce(part)
+    x = x.clone()  # or the plain run would overwrite what its softmax has saved
+    dist.all_reduce(x[0, 0, 0, :20])
     return x
 
 
@@ -195,7 +195,7 @@ READERS = [
     lambda x: safetensors.torch.load(safetensors.torch.save({"x": x}))["x"],
     lambda x: nn.Parameter(x) + 0,
     lambda x: x.mT.reshape(-1).view(torch.int32).view(torch.float32),
-    lambda x: torch.compile(lambda x: x.sin(), backend="aot_eager", fullgraph=True)(x),
+    lambda x: torch.compile(lambda x: x.sin() + x.contiguous().cos(), backend="aot_eager")(x),
     summed,
 ]
 
@@ -212,6 +212,14 @@ def readers(job):
         if is_early:
             job.backward(loss, model)
     job.step(model)
+
+
+def loss_in_a_full_graph(job):
+    model = job.wrap(Net)
+    loss_of = torch.compile(
+        lambda out: (out[0] * out[1][1]).mean(), backend="aot_eager", fullgraph=True
+    )
+    job.train(model, lambda x, _: loss_of(model(x)), steps=1)
 
 
 def logits_beside_a_loss(job):
@@ -264,7 +272,7 @@ def test_habits_on_three_ranks(launch):
 @thorough
 @pytest.mark.oldest
 def test_readers(launch):
-    launch(with_small_limits, compare, 2, [("DDP", readers)])
+    launch(with_small_limits, compare, 2, [("DDP", readers), ("DDP", loss_in_a_full_graph)])
 
 
 @thorough

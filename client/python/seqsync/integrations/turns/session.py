@@ -30,6 +30,7 @@ class SplitRun:
         self._value = value
         self._on_use = on_use
         self.has_started = False
+        self.has_full_graphs = False
         self._reported: set[str] = set()
         self._is_explained = False  # the log says what is split, or why nothing is
         self._why_whole: str | None = None  # the first training call that was not split

@@ -57,7 +57,18 @@ class Wrappers:
         }
         for module_name, (name, methods) in patches.items():
             _patches.after_import(module_name, functools.partial(_patch, name, methods))
-        _patches.after_import("torch", lambda _: _patches.new_modules(self._session.note_module))
+        _patches.after_import("torch", self._patch_torch)
+
+    def _patch_torch(self, torch: Any) -> None:
+        _patches.new_modules(self._session.note_module)
+        _patches.framework_methods(torch, {"compile": self.compile})
+
+    def compile(self, original: Method, model: Any = None, **options: Any) -> Any:
+        """Notes code that could not take a lazy output, since it forbids a break of its graph."""
+        if options.get("fullgraph") and model is not None:
+            home = getattr(model, "__globals__", {}).get("__name__", "")
+            self._session.has_full_graphs |= not home.startswith(("torch.", "seqsync."))
+        return original(model, **options)
 
     def _watch(self, model: object, optimizer: object = None) -> None:
         nn = sys.modules["torch.nn"]

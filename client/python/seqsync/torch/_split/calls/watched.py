@@ -51,6 +51,7 @@ class VariableState(Protocol):
     """Gives a model the settings of SEQSYNC_SPLIT, and takes its reports."""
 
     has_started: bool  # some model has begun to take turns
+    has_full_graphs: bool  # the script has used `torch.compile(fullgraph=True)`
 
     def size(self) -> int:
         """Returns the number of ranks in a group."""

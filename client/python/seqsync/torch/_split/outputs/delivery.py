@@ -145,9 +145,19 @@ class Deliveries:
         own = torch.stack([_sample(self.routes[i].rows_of(self._shards[i])) for i in trained])
         return [self._group.mean(own).requires_grad_()]
 
-    def hand_over(self, tensors: Sequence[Tensor]) -> list[Tensor]:
-        """Returns `tensors`, on the owner with its outputs in place of the shards. Collective."""
+    def hand_over(self, tensors: Sequence[Tensor], has_full_graphs: bool) -> list[Tensor]:
+        """Returns `tensors`, on the owner with its outputs in place of the shards. Collective.
+
+        None is lazy if the owner `has_full_graphs`, since a lazy tensor breaks a compiled graph.
+        """
         tensors = list(tensors)
+        if self._names and self._order(has_full_graphs):
+            if sum(self.routes[i].geometry.nbytes for i in self._names) >= _WARNED_BYTES:
+                warn(
+                    "the script uses torch.compile(fullgraph=True), so the owner of a batch gets "
+                    f"even unread outputs whole, such as {next(iter(self._names.values()))}"
+                )
+            self._names.clear()
         for i, route in self.routes.items():
             if route.is_own:
                 tensors[i] = self._for_script(i).requires_grad_(tensors[i].requires_grad)

@@ -82,6 +82,11 @@ class LazyTensor(Uncomputed, SentLate):
             view: Tensor = aten.alias(self)
         return view
 
+    def untyped_storage(self) -> torch.UntypedStorage:
+        """Runs no operator once it has memory, since a compiler asks the base of each view."""
+        values = self.memory.values
+        return (values if isinstance(values, Tensor) else self._own_values()).untyped_storage()
+
     def snapshot(self) -> Source:
         """Returns its present values, with the strides of its clone."""
         values = self.memory.values

@@ -265,7 +265,7 @@ class Passes:
         if self.large:
             results.large.discard()
             return []
-        tensors = results.large.hand_over(tensors)
+        tensors = results.large.hand_over(tensors, self._model.run.has_full_graphs)
         self.large = results.large
         return [x.detach().requires_grad_(x.requires_grad) for x in tensors if self.is_own]
 
@@ -415,7 +415,7 @@ class Passes:
                 random_states = streams.get_states(device)
             # A checkpoint has assigned its attributes again.
             results = Results(self._group, None, edits, {}, owner=self.owner)
-            tensors = results.large.hand_over(results.tensors)
+            tensors = results.large.hand_over(results.tensors, self._model.run.has_full_graphs)
             results.large.settle(self._model.line)
         if self.is_own:
             self.apply(results.unpack(tensors)[1])

@@ -15,6 +15,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._core.containers import SCALARS
 from seqsync.torch._models.sending import contents
 from seqsync.torch._models.sending.packing import Packed, is_dense, pack
+from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.state.large import interception, sizes
 
 
@@ -160,7 +161,7 @@ def encoded(answer: Answer) -> bytes:
         packed = pack(answer, "an entry", keeps=lambda x: isinstance(x, nn.Module))
     except UnsupportedError:
         return b""
-    tensors = list(map(interception.as_plain, packed.tensors))
+    tensors = [interception.as_plain(lazy.computed(x)) for x in packed.tensors]
     has_modules = any(isinstance(x, nn.Module) for x in packed.references)
     if has_modules or not all(type(x) is Tensor and is_dense(x) for x in tensors):
         return b""
