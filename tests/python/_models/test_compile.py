@@ -367,7 +367,8 @@ class _Checkpointing(nn.Module):
         return x
 
 
-@mock.patch.multiple("seqsync.torch._sharded.logits.head", SMALL_BYTES=0, _MIN_WIDENING=8)
+@mock.patch("seqsync.torch._sharded.logits.head.SMALL_BYTES", 0)
+@mock.patch("seqsync.torch._sharded.logits.sizes.WIDENING", 8)
 def _recomputations():
     warnings.filterwarnings("error", ".*runs uncompiled")
     torch.manual_seed(0)

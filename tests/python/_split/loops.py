@@ -540,9 +540,9 @@ def language_model(job):
     job.train(model, loss_of)
 
 
-@expecting(warning="do not come straight from one linear layer")
+@expecting(warning="do not come straight from linear layers")
 def lora_on_the_head(job):
-    """As loralib adds it. Its 16 MiB of logits go to their owner alone."""
+    """The penalty computes its 16 MiB of logits, which then go to their owner alone."""
 
     class WithHead(Net):
         def __init__(self):

@@ -19,14 +19,24 @@ from torch.utils.checkpoint import checkpoint
 
 from seqsync import SeqsyncWarning
 from seqsync.errors import UnsupportedError
-from seqsync.torch._models.sending import own_logits
-from seqsync.torch._split.outputs.logits import computed, defer
+from seqsync.torch._sharded.logits import head_chunks
+from seqsync.torch._sharded.logits.formula import Formula
+from seqsync.torch._split.outputs import logits
+from seqsync.torch._split.outputs.logits import computed
 from seqsync.torch._split.outputs.logits import tensor as logits_tensor
 
 pytestmark = pytest.mark.oldest
 
 BATCH, TOKENS, WIDTH, CLASSES = 2, 6, 4, 10
 SOFT_CAP = (lambda x: x / 3, torch.tanh, lambda x: x * 3)
+
+
+def compute(steps, operands):
+    return functools.reduce(lambda x, step: step(x), steps, F.linear(*operands))
+
+
+def defer(steps, operands):
+    return logits.defer(Formula(steps, has_bias=len(operands) > 2), operands)
 
 
 def drawn(*shape, seed=0, dtype=torch.float64):
@@ -64,7 +74,7 @@ def outcome(make, use, steps, dtype):
 
 def compare(use, steps=(), dtype=torch.float64, **tolerances):
     """Checks the values and gradients of `use(logits)`, and returns seqsync's warnings."""
-    expected = outcome(own_logits.compute, use, steps, dtype)
+    expected = outcome(compute, use, steps, dtype)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         results, grads = outcome(defer, use, steps, dtype)
@@ -82,7 +92,7 @@ def loss_of(x):
 
 def other_logits(x):
     """Those of a second head, which are deferred if `x` is. Their gradient reaches `x`."""
-    make = own_logits.compute if type(x) is torch.Tensor else defer
+    make = compute if type(x) is torch.Tensor else defer
     return make((), [x.topk(3).values, drawn(CLASSES, 3)])
 
 
@@ -127,7 +137,26 @@ def read_after_the_backward_pass(x):
     return x.argmax(-1), x.detach().softmax(-1).amax(-1)
 
 
+def with_temperature(x):
+    earlier, loss = x * 2, loss_of(x)
+    x /= 0.7
+    x += other_logits(x)
+    return loss, loss_of(earlier), loss_of(x.masked_fill_(TEACHER > 0.5, -3.0).tanh_())
+
+
+def with_temperature_on_a_view(x):
+    view = x[:, :-1][0]
+    view /= 0.7
+    return view[1:].mul_(WEIGHT).logsumexp(-1)
+
+
 IN_BLOCKS = {
+    "temperature": with_temperature,
+    "temperature on a view": with_temperature_on_a_view,
+    "temperature without gradient": under(torch.inference_mode, lambda x: loss_of((x * 1).div_(2))),
+    "stack": lambda x: torch.stack([x, other_logits(x), x * 2], 2)[:, 1:].logsumexp(-1),
+    "cat": lambda x: loss_of(torch.cat([x[:, 4:], x[:, :0], other_logits(x)[:, :4]], -2)),
+    "codebooks": lambda x: x.unflatten(-1, (2, 5)).transpose(1, 2).logsumexp(-1),
     "queries": lambda x: torch.tensor(
         [*x.shape, *x.stride(), x.dim(), x.numel(), len(x), x.element_size(), x.is_contiguous()]
     ),
@@ -273,7 +302,25 @@ def from_the_logits(x):
     return x.detach()
 
 
+def read_of_other_views_after_writes(x):
+    sibling = x[1]
+    x /= 3
+    x[:, 1:].mul_(2)[..., :4].add_(1)
+    return sibling[2:].logsumexp(-1), loss_of(x)
+
+
+def gradient_around_a_write(x):
+    x.register_hook(lambda grad: grad.clamp(max=0.1))
+    view = x[:, 1:].div_(0.5)
+    view.retain_grad()
+    view.logsumexp(-1).sum().backward()
+    return view.grad
+
+
 WHOLE = {
+    "other views after writes": read_of_other_views_after_writes,
+    "gradient around a write": gradient_around_a_write,
+    "cat of classes": lambda x: torch.cat([x, x], -1).logsumexp(-1),
     "unknown operator": lambda x: (x.cumsum(1), x.sort().values, loss_of(x)),
     "other axis": lambda x: (x.softmax(1).sum(0), x.view(-1), x.max()),
     "write": write_through_a_view,
@@ -457,7 +504,7 @@ def peak_bytes(function):
 
 def test_the_peak_of_a_loss_is_a_fraction_of_the_logits(monkeypatch):
     tokens, classes = 256, 1024
-    monkeypatch.setattr(own_logits.head_chunks, "CHUNK_ELEMENTS", {"cpu": 16 * classes})
+    monkeypatch.setattr(head_chunks, "CHUNK_ELEMENTS", {"cpu": 16 * classes})
     labels = torch.arange(BATCH * (tokens - 1))
 
     def step(make):
@@ -466,7 +513,7 @@ def test_the_peak_of_a_loss_is_a_fraction_of_the_logits(monkeypatch):
         (F.cross_entropy(x, labels) + entropy).backward()
 
     size = BATCH * tokens * classes * 4
-    assert peak_bytes(lambda: step(own_logits.compute)) > 3 * size
+    assert peak_bytes(lambda: step(compute)) > 3 * size
     assert peak_bytes(lambda: step(defer)) < size / 2
 
 

@@ -100,6 +100,7 @@ def patch_language_once():
 def add_what_a_gpu_has():
     libdevice.rsqrt = lambda x: 1 / tl.sqrt(x)
     libdevice.log1p = lambda x: tl.log(1 + x)
+    libdevice.expm1 = lambda x: tl.exp(x) - 1
     libdevice.tanh = lambda x: 1 - 2 / (tl.exp(2 * x) + 1)
     torch.cuda.device.__enter__ = lambda self: None
     torch.cuda.device.__exit__ = lambda self, *exception: None

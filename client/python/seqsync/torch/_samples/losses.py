@@ -83,6 +83,13 @@ def unreduced_cross_entropy(library: ModuleType, draw: Draw) -> object:
     return library.cross_entropy_loss(logits(draw), labels(draw), **options)
 
 
+@sample("trl.kernels.logprob_entropy")
+def trl_log_probabilities(library: ModuleType, draw: Draw) -> object:
+    target = labels(draw)
+    loss = library.selective_log_softmax_and_entropy
+    return loss(logits(draw), target.clamp(min=0), 0.7, target >= 0)
+
+
 @sample("fla.modules.fused_linear_cross_entropy")
 def fla_linear_cross_entropy(library: ModuleType, draw: Draw) -> object:
     x, weight = head(draw)

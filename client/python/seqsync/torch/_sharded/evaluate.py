@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
-from seqsync.torch._sharded.logits import head
+from seqsync.torch._sharded.logits import combined
 from seqsync.torch._sharded.operators import (
     Decision,
     Op,
@@ -77,8 +77,9 @@ def apply_rule(op: Op, rule: Rule, in_place: bool = False) -> Any:
     """Returns the result of `op` on shards, or `NotImplemented` if the rule declines."""
     x = op.args[0] if op.args else None
     try:
-        if type(x) is Sharded and x.head and not in_place:  # deferred logits may stay deferred
-            result = head.apply(op, x)
+        may_have_logits = (type(x) is Sharded and x.head) or op.name in ("stack", "cat")
+        if may_have_logits and not in_place:  # deferred logits may stay deferred
+            result = combined.apply(op)
             if result is not NotImplemented:
                 return result
         return rule.apply(op)

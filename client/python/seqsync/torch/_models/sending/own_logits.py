@@ -7,13 +7,9 @@ under DDP, the script may pass them to an extension, which needs a plain tensor.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from torch import Tensor
 
-from seqsync.torch._sharded.logits import head_chunks
 from seqsync.torch._sharded.logits.head import Head
-from seqsync.torch._sharded.logits.head_chunks import Transform
 from seqsync.torch._sharded.tensor import Sharded, current, filled
 
 
@@ -25,8 +21,3 @@ def head_of(x: Tensor) -> Head | None:
         return None
     head: Head | None = filled(x).head
     return head
-
-
-def compute(steps: Sequence[Transform], operands: Sequence[Tensor]) -> Tensor:
-    """Returns the logits of a head, whose `operands` are its whole input and its weights."""
-    return head_chunks.apply_steps(steps, head_chunks.linear(*operands))

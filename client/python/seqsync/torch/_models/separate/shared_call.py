@@ -38,7 +38,7 @@ from seqsync.torch._models.separate.state import LentState
 from seqsync.torch._models.separate.subgroups import Subgroup, Subgroups
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.logits.head_chunks import Transform
+from seqsync.torch._sharded.logits.formula import Formula
 from seqsync.torch._sharded.tensor import full_tensor
 
 
@@ -162,7 +162,7 @@ class _WithWholeResults(Family):
     def __init__(self, state: LentState) -> None:
         self._state = state
         # The steps and the number of operands of each head, by the position of its logits.
-        self._heads: dict[int, tuple[Sequence[Transform], int]] = {}
+        self._heads: dict[int, tuple[Formula, int]] = {}
 
     def forward(self, model: nn.Module, args: Args, kwargs: Kwargs, hints: Hints) -> Wrapping:
         with self._state.installed():
@@ -177,7 +177,7 @@ class _WithWholeResults(Family):
         for position, x in enumerate(self._results.tensors):
             head = None if id(x) in in_state else own_logits.head_of(x)
             if head:
-                self._heads[position] = head.steps, 1 + len(head.weights)
+                self._heads[position] = head.formula, 1 + len(head.weights)
                 outputs += head.hidden, *head.weights
             else:
                 outputs.append(x)
@@ -190,9 +190,9 @@ class _WithWholeResults(Family):
         tensors = []
         for position in range(len(self._results.tensors)):
             if position in self._heads:
-                steps, count = self._heads[position]
+                formula, count = self._heads[position]
                 operands = list(itertools.islice(remaining, count))
-                tensors.append(own_logits.compute(steps, operands))
+                tensors.append(formula.compute(operands))
             else:
                 tensors.append(next(remaining))
         return self._results.unpack(tensors)

@@ -28,6 +28,7 @@ from seqsync.torch._sharded.interop import block, checkpoints
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.kernels import table
 from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
+from seqsync.torch._sharded.kernels.row_losses import UncomputedLogits
 from seqsync.torch._sharded.lone_reads import reads
 from seqsync.torch._sharded.offloading import backward_hooks, copying, known, unknown
 from seqsync.torch._sharded.operators import BY_TARGET, Op, Rule, each_tensor, tensors_in
@@ -73,6 +74,10 @@ def apply(cls: type[Function], *args: object, **kwargs: object) -> object:
     """Replaces `torch.autograd.Function.apply`."""
     is_own = str(cls.__module__).startswith("seqsync.")
     if not is_own and any(isinstance(x, Uncomputed) for x in args):  # a kernel needs their memory
+        if isinstance(args[0], UncomputedLogits):
+            result = args[0].apply_in_blocks(cls, args, kwargs)
+            if result is not NotImplemented:
+                return result
         args = tuple(x.computed() if isinstance(x, Uncomputed) else x for x in args)
     is_followed = running.call or (block.current() and known.is_checkpoint(cls))
     if (is_own or not is_followed) and Sharded not in map(type, args):

@@ -10,6 +10,7 @@ that may depend on the values. So each kernel needs an entry, and any other call
     gradients.py  gives its backward pass dense gradients
 
 python_functions.py intercepts the kernels that are neither operators nor autograd functions.
+row_losses.py runs a loss on a few rows of deferred logits at a time.
 
 The other files and the folders have the entries. Importing them fills the table.
 """

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._sharded import moves
+from seqsync.torch._sharded.kernels import row_losses
 from seqsync.torch._sharded.kernels.pattern import KernelCall
 from seqsync.torch._sharded.kernels.reduced import (
     add_shares,
@@ -136,10 +137,18 @@ entry(
 )
 
 # FlashAttention
-entry(
+row_losses.entry(
     "cross_entropy.CrossEntropyLoss",
     "logits:n* labels:n precomputed_lse:n -> n n "
     "| smoothing logit_scale lse_square_scale ignore_index inplace_backward",
+    differentiable=1,
+)
+
+# TRL
+row_losses.entry(
+    "logprob_entropy._LogProbEntropyFunction",
+    "logits:...* index:... row_mask:... -> ... ... | temperature",
+    differentiable=2,
 )
 
 # PyTorch

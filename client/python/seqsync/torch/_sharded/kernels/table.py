@@ -31,7 +31,7 @@ from seqsync.torch._sharded.operators import Op, Rule
 KernelRule = Callable[[KernelCall], object]  # returns the result, or `NotImplemented`
 
 _LIBRARIES = """apex bitsandbytes causal_conv1d cut_cross_entropy deepspeed fla flash_attn liger
-    mamba_ssm modeling_bloom torchao""".split()
+    mamba_ssm modeling_bloom torchao trl""".split()
 _HASH = re.compile("[0-9a-f]{8,}")
 
 

@@ -21,10 +21,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
-from seqsync.torch._sharded.call import running
-from seqsync.torch._sharded.logits import head_chunks
-from seqsync.torch._sharded.logits.head_chunks import Autocast, Transform
+from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.logits import head_chunks, sizes
+from seqsync.torch._sharded.logits.copies import WeightCopies
+from seqsync.torch._sharded.logits.formula import Formula, Transform
+from seqsync.torch._sharded.logits.head_chunks import Autocast
 from seqsync.torch._sharded.logits.trace import Trace, Use
 from seqsync.torch._sharded.operators import Op
 from seqsync.torch._sharded.placement import REPLICATED, Axes, Placement
@@ -41,7 +44,7 @@ from seqsync.torch._sharded.tensor import (
 )
 
 SMALL_BYTES = 256 << 10  # of logits that are computed at once, and gathered if they are an output
-_MIN_WIDENING = 10  # a vocabulary over the hidden size; the layers of an MLP widen less
+_LOSS_COPIES = 4  # a loss on whole logits needs at least so many times their memory
 _AUTOCAST_TYPES = {torch.float32, torch.bfloat16, torch.float16}
 _POINTWISE = """float double half bfloat16 to mul __mul__ __rmul__ div __truediv__ true_divide tanh
     contiguous""".split()
@@ -49,23 +52,23 @@ _RESHAPES = "view reshape flatten unflatten squeeze unsqueeze".split()
 
 
 class Head(NamedTuple):
-    """A linear layer on `hidden`, followed by the pointwise `steps`.
+    """Holds the input and the weights from which `formula` computes logits.
 
     The tensors are copies, so that an optimizer, FSDP or ZeRO-3 may change or free the originals.
     """
 
     hidden: Sharded
-    weights: tuple[Tensor, ...]  # the weight, and the bias if there is one
-    steps: tuple[Transform, ...] = ()
+    weights: tuple[Tensor, ...]  # the weight and any bias of each linear layer
+    formula: Formula
     trace: Trace | None = None
 
     def tensors(self) -> list[Tensor]:
-        """Returns the plain operands of the linear layer on this rank."""
+        """Returns the plain operands on this rank."""
         return [self.hidden.local, *self.weights]
 
     def logits_of(self, hidden: Tensor) -> Tensor:
-        """Computes the logits of any plain rows of hidden states."""
-        return head_chunks.apply_steps(self.steps, head_chunks.linear(hidden, *self.weights))
+        """Computes the logits of plain hidden states. Codebooks need them with all their axes."""
+        return self.formula.compute([hidden, *self.weights])
 
     @compat.unrecorded
     def compute(self) -> Tensor:
@@ -82,9 +85,9 @@ class Head(NamedTuple):
 
     def detached(self) -> Sharded:
         """Returns the same deferred logits without a gradient."""
-        hidden = _with_local(self.hidden, self.hidden.local.detach())
+        hidden = with_local(self.hidden, self.hidden.local.detach())
         weights = tuple(weight.detach() for weight in self.weights)
-        return _deferred_logits(Head(hidden, weights, self.steps))
+        return deferred_logits(Head(hidden, weights, self.formula))
 
     def through(self, identity: Transform) -> Sharded:
         """Returns these logits after an autograd function that only waits for their gradient.
@@ -94,13 +97,15 @@ class Head(NamedTuple):
         """
         if not torch.is_grad_enabled():
             return self.detached()
-        operands = [x.view_as(x) for x in self.tensors()]  # a hook on these misses earlier uses
+        operands = self.tensors()
+        if not running.turn:  # whose chunks must go on sharing their weights
+            operands = [x.view_as(x) for x in operands]  # a hook on these misses earlier uses
         first = [x.requires_grad for x in operands].index(True)
-        operands[first] = identity(operands[first])
+        operands[first] = identity(operands[first].view_as(operands[first]))
         rows, *weights = operands
-        head = self._replace(hidden=_with_local(self.hidden, rows), weights=tuple(weights))
-        result = _deferred_logits(head, lambda logits: logits)
-        result.has_own_head = True
+        head = self._replace(hidden=with_local(self.hidden, rows), weights=tuple(weights))
+        result = deferred_logits(head, lambda logits: logits)
+        result.has_own_head = not running.turn
         return result
 
     def moved(self, axes: Axes, placement: Placement) -> Sharded:
@@ -108,33 +113,40 @@ class Head(NamedTuple):
         with torch.inference_mode(False), torch.enable_grad():
             hidden = redistribute(self.hidden, self.hidden.call, axes, placement)
             use = _on_shards(lambda y: y, self.hidden, hidden)
-            return _deferred_logits(self._replace(hidden=hidden), use)
+            return deferred_logits(self._replace(hidden=hidden), use)
 
     def filled(self) -> Sharded | None:
         """Returns these logits with zeros for skipped padding, or None if a step changes zeros."""
-        weight = self.weights[0]
-        if head_chunks.apply_steps(self.steps, weight.new_zeros(1, 1)).any():
+        hidden, weights, formula, _ = self
+        if formula.of_zeros(self.tensors(), 1).any():
             return None
-        hidden = self.hidden
+        if any(layer.has_bias for part in formula.parts for layer in part.layers()):
+            return None
         with torch.inference_mode(False), torch.enable_grad():
-            if len(self.weights) > 1:
+            if formula.has_bias:
                 # The bias becomes the weight of a further input, which is 0 in the padding.
-                _, bias = self.weights
-                hidden = _with_local(hidden, F.pad(hidden.local, (0, 1), value=1))
-                weight = torch.cat([weight, bias[:, None]], 1)
+                ((rows, weight, bias),) = formula.by_layer(self.tensors())
+                hidden = with_local(hidden, F.pad(rows, (0, 1), value=1))
+                weights = (torch.cat([weight, bias[:, None]], 1),)
+                formula = Formula(formula.steps)
             hidden = filled(hidden)
             use = _on_shards(filled, self.hidden, hidden)
-            return _deferred_logits(self._replace(hidden=hidden, weights=(weight,)), use)
+            return deferred_logits(Head(hidden, weights, formula, self.trace), use)
 
 
-def _with_local(x: Sharded, local: Tensor) -> Sharded:
+def with_local(x: Sharded, local: Tensor) -> Sharded:
     """Wraps `local` as the shard of a tensor that is split like `x`."""
     return from_local(x.call, local, x.axes, x.placement)
 
 
-def _head_of(logits: Sharded) -> Head:
+def head_of(logits: Sharded) -> Head:
     assert logits.head is not None, "the logits have been computed"
     return logits.head
+
+
+def has_chunks(x: Sharded) -> bool:
+    """Returns whether `x` is deferred logits on which `reduce` can run now."""
+    return x.head is not None and x.head.formula.axis is None and not compat.in_checkpoint()
 
 
 def deferred_dtype(op: Op, x: Tensor, weights: Sequence[Tensor]) -> torch.dtype | None:
@@ -158,11 +170,22 @@ def _is_worth_deferring(op: Op, x: Tensor, weight: Tensor) -> bool:
     if op.call.result_is_added:  # the sum would compute it anyway
         return False
     classes, width = weight.shape
-    if classes < _MIN_WIDENING * width and classes != op.call.vocabulary:
+    if classes < sizes.WIDENING * width and classes != op.call.vocabulary:
         return False
     rows = math.prod(x.shape[:-1])
+    copies = _shared_copies(op.call, weight)
+    if copies and copies.add_rows(weight, rows) * _LOSS_COPIES >= width:
+        return rows * classes * x.itemsize > SMALL_BYTES
     shards = 1 if running.turn else op.call.group.size  # a turn's owner gets all logits
     return rows >= width * shards and rows * classes * x.itemsize > SMALL_BYTES
+
+
+def _shared_copies(call: SplitCall, weight: Tensor) -> WeightCopies | None:
+    """Returns the copies that the chunks of a head share, if `weight` is of a head in a turn."""
+    is_rehearsal = not isinstance(call, SplitCall)
+    if is_rehearsal or not running.turn or len(weight) < sizes.VOCABULARY:
+        return None
+    return call.memo(WeightCopies, WeightCopies)
 
 
 def _can_defer(x: Tensor, weights: Sequence[Tensor]) -> bool:
@@ -181,21 +204,23 @@ def _can_defer(x: Tensor, weights: Sequence[Tensor]) -> bool:
 
 def defer(hidden: Sharded, weights: Sequence[Tensor]) -> Sharded:
     """Returns `F.linear(hidden, *weights)` as deferred logits. `hidden` must be a copy."""
-    copies = tuple(weight.to(hidden.dtype, copy=True) for weight in weights)
-    return _deferred_logits(Head(hidden, copies))
+    shared = _shared_copies(hidden.call, weights[0])
+    dtype = hidden.dtype
+    copies = tuple(shared.copy(x, dtype) if shared else x.to(dtype, copy=True) for x in weights)
+    return deferred_logits(Head(hidden, copies, Formula(has_bias=len(weights) > 1)))
 
 
-def _deferred_logits(head: Head, use: Use | None = None) -> Sharded:
+def deferred_logits(head: Head, use: Use | None = None) -> Sharded:
     """Wraps `head`. If it has the trace of other logits, `use` makes the new ones from those."""
     inputs = head.tensors()
-    template = head_chunks.stand_in(head.steps, inputs)
+    template = head_chunks.stand_in(head.formula, inputs)
     trace = None
     if template.requires_grad:
-        anchor = head_chunks.stand_in(head.steps, inputs)
+        anchor = head_chunks.stand_in(head.formula, inputs)
         trace = Trace(head.hidden.call, anchor, head.trace, use)
         trace.node.kept = None  # or a loss would keep the inputs after its backward pass
         template = trace.follow(template)
-    logits = _with_local(head.hidden, template)
+    logits = with_local(head.hidden, template)
     logits.template = vars(logits).pop("local")  # so that the next read of `local` computes it
     logits.head = head._replace(trace=trace)
     logits.logits_trace = trace
@@ -222,13 +247,18 @@ def observe(x: Sharded) -> Tensor:
     """Returns a tensor that gets the gradient from all uses of the logits `x`, even past ones."""
     trace = x.logits_trace
     assert trace is not None and x.template is not None
+    if trace.is_bypassed:
+        raise UnsupportedError(
+            "these logits have been combined with others without being computed, so autograd has "
+            "no gradient for them; call logits.retain_grad() first, before any other use"
+        )
     # The trace has dropped the inputs of the head, but the stand-in behind the template has them.
     switch: Any = x.template.grad_fn
     stand_in, _ = switch.next_functions[0]
     inputs = stand_in.kept
-    finish = trace.node.finish
+    formula = trace.node.formula
     trace.node.kept = inputs
-    trace.compute = lambda: finish(head_chunks.linear(*inputs))
+    trace.compute = lambda: formula.compute(inputs)
     return trace.anchor
 
 
@@ -239,17 +269,17 @@ def apply(op: Op, x: Sharded) -> Any:
     """
     if compat.in_checkpoint() or "out" in op.kwargs:
         return NotImplemented
-    head = _head_of(x)
+    head = head_of(x)
     if op.name == "detach":
         return head.detached()
-    if op.name == "argmax" and op.get(1, "dim") in (-1, x.ndim - 1):
+    if op.name == "argmax" and op.get(1, "dim") in (-1, x.ndim - 1) and has_chunks(x):
         keepdim = op.get(2, "keepdim", False)
         return reduce(x, lambda chunk: chunk.argmax(-1, keepdim))
     if not torch.is_grad_enabled():
-        head = _head_of(head.detached())
+        head = head_of(head.detached())
     if op.name in _POINTWISE and len(op.tensors()) == 1:
         return _append_step(op, x, head)
-    hidden = _rearranged_rows(op, x, head.hidden)
+    hidden = _rearranged_rows(op, x, head.hidden) if has_chunks(x) else None
     if hidden is None:
         return NotImplemented
     return _result(op, x, head._replace(hidden=hidden))
@@ -264,7 +294,7 @@ def _append_step(op: Op, x: Sharded, head: Head) -> object:
         return NotImplemented
     if result is probe and op.name != "contiguous":  # a conversion to the type that it has
         return x
-    return _result(op, x, head._replace(steps=(*head.steps, _as_function(op))))
+    return _result(op, x, head._replace(formula=head.formula.then(_as_function(op))))
 
 
 def _rearranged_rows(op: Op, x: Sharded, hidden: Sharded) -> Any:
@@ -275,16 +305,18 @@ def _rearranged_rows(op: Op, x: Sharded, hidden: Sharded) -> Any:
     if op.name == "__getitem__":
         index = op.args[1]
         return hidden[index] if _keeps_classes(x, index) else None
-    if op.name not in _RESHAPES:
-        return None
-    results = geometry.results(op.func, op.args, op.kwargs)
-    if not results:
-        return None
-    shape = results[0].shape
-    views_as_type = torch.dtype in map(type, (*op.args, *op.kwargs.values()))
-    if views_as_type or shape[-1:] != x.shape[-1:]:
+    shape = shape_after_reshape(op)
+    if shape is None or shape[-1:] != x.shape[-1:]:
         return None
     return hidden.reshape(*shape[:-1], hidden.shape[-1])
+
+
+def shape_after_reshape(op: Op) -> Sequence[int] | None:
+    """Returns the shape of the result, if `op` is a valid reshape."""
+    if op.name not in _RESHAPES or torch.dtype in map(type, (*op.args, *op.kwargs.values())):
+        return None
+    results = geometry.results(op.func, op.args, op.kwargs)
+    return results[0].shape if results else None
 
 
 def _keeps_classes(x: Sharded, index: object) -> bool:
@@ -311,7 +343,7 @@ def _result(op: Op, x: Sharded, head: Head) -> Tensor:
     function = _as_function(op)
     hidden = head.hidden
     if is_split(hidden) and hidden.ndim - 1 not in hidden.axes:
-        return _deferred_logits(head, _on_shards(function, x, hidden))
+        return deferred_logits(head, _on_shards(function, x, hidden))
     whole = head.logits_of(full_tensor(hidden))
     if head.trace:
         return head.trace.follow(whole, _on_shards(function, x, whole))
@@ -321,8 +353,8 @@ def _result(op: Op, x: Sharded, head: Head) -> Tensor:
 def reduce(x: Sharded, function: Transform, *others: Tensor) -> Sharded:
     """Runs `function` on chunks of rows of `x` and of `others`, which have a value for each row."""
     columns = [to_local(other, x.axes, x.placement).flatten() for other in others]
-    head = _head_of(x)
-    result = head_chunks.run(head.steps, head.tensors(), function, columns)
+    head = head_of(x)
+    result = head_chunks.run(head.formula, head.tensors(), function, columns)
     x.misses_gradient |= result.requires_grad
     if x.logits_trace:
         shape = result.shape
@@ -331,4 +363,4 @@ def reduce(x: Sharded, function: Transform, *others: Tensor) -> Sharded:
             return function(logits.flatten(0, -2), *columns).view(shape)
 
         result = x.logits_trace.follow(result, on_all_rows)
-    return _with_local(x, result)
+    return with_local(x, result)

@@ -39,6 +39,13 @@ class Trace:
         self.node: Any = anchor.grad_fn  # passes a gradient of the logits to the head
         self.anchor = parent.follow(anchor, use) if parent else anchor
         self.compute: Callable[[], Tensor] | None = None  # gives the shard, once it is observed
+        self.is_bypassed = False
+
+    def bypass(self) -> None:
+        """Notes a use that has no edge to these logits, so that nobody can observe them later."""
+        self.is_bypassed = True
+        if self.parent:
+            self.parent.bypass()
 
     @property
     def is_needed(self) -> bool:

@@ -75,7 +75,8 @@ class Shard:
     def state(self) -> ShardState:
         x = self._tensor
         layout = repr((x.shape, x.dtype, x.axes, zlib.crc32(x.placement.runs.key)))
-        return ShardState(layout, x.head is not None, self._is_fetched)
+        has_head = x.head is not None and x.head.formula.axis is None
+        return ShardState(layout, has_head, self._is_fetched)
 
     def fetch(self, gather: Callable[[Tensor, Sequence[int]], Tensor], from_head: bool) -> None:
         """Receives the rows of all ranks. For logits, the far smaller input of the head will do."""

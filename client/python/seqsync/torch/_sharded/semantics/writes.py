@@ -11,6 +11,7 @@ from torch import Tensor
 
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.evaluate import apply_rule, run_whole
+from seqsync.torch._sharded.logits import combined
 from seqsync.torch._sharded.operators import Op, Rule, tensors_in
 from seqsync.torch._sharded.semantics import foreign, views
 from seqsync.torch._sharded.tensor import Sharded, is_split
@@ -41,6 +42,8 @@ def run_in_place(op: Op, rule: Rule | None, targets: list[Tensor]) -> object:
     operands = op.operands()
     adds_history = torch.is_grad_enabled() and any(y.requires_grad for y in operands)
     writes_first_only = op.writes and len(targets) == 1
+    if writes_first_only and is_split(x) and x.head and combined.write(op, x) is x:
+        return x
     if rule and writes_first_only and is_split(x) and views.can_write_shards(x, adds_history):
         result = apply_rule(op, rule, in_place=True)
         if result is not NotImplemented:

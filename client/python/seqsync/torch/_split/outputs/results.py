@@ -9,6 +9,7 @@ computes what it reads (`logits/`).
 from __future__ import annotations
 
 import itertools
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeGuard
 
@@ -22,7 +23,8 @@ from seqsync.torch._models.sending import contents, own_logits
 from seqsync.torch._models.sending.packing import pack
 from seqsync.torch._models.sending.snapshot import Edits
 from seqsync.torch._sharded.call import agreed, source_line
-from seqsync.torch._sharded.logits.head_chunks import Transform
+from seqsync.torch._sharded.logits.formula import Formula
+from seqsync.torch._sharded.logits.sizes import VOCABULARY
 from seqsync.torch._sharded.tensor import Sharded, current, full_tensor, is_split
 from seqsync.torch._split.outputs import logits
 from seqsync.torch._split.outputs.caches import is_cache
@@ -31,8 +33,6 @@ from seqsync.torch._split.outputs.inner_outputs import GradientTap, InnerOutputs
 from seqsync.torch._split.outputs.logits.tensor import LARGE_BYTES
 from seqsync.torch._split.outputs.route import Route
 from seqsync.torch._transport.group import Group
-
-_VOCABULARY = 1 << 13  # the fewest classes that are taken for one; features are narrower
 
 
 class Results:
@@ -67,8 +67,8 @@ class Results:
         )
         references = _with_stand_ins(packed.references, replace_cache)
         self._packed = packed._replace(tensors=[], references=references)
-        # For each tensor, the steps and the number of operands of its head, if it has one.
-        self._heads: list[tuple[Sequence[Transform], int] | None] = []
+        # For each tensor, the formula of its head and the ids of its operands, if it has one.
+        self._heads: list[tuple[Formula, list[int]] | None] = []
         self.tensors: list[Tensor] = []
         self.large = Deliveries(group, owner)  # for which `tensors` has this rank's shards
         names = _names_of(value, {path: edits[path] for path in common})
@@ -77,11 +77,14 @@ class Results:
             sources = [operands[0] if operands else _source_of(x) for x, _, operands in parts]
             self._are_inner = find_inner(sources)
             main = _main_outputs(value, itertools.compress(packed.tensors, self._are_inner))
-            for x, steps, operands in parts:
-                self._heads.append((steps, len(operands)) if operands else None)
+            sent: set[int] = set()  # the chunks of one head have the same weights
+            for x, formula, operands in parts:
+                self._heads.append((formula, list(map(id, operands))) if operands else None)
                 if id(x) in main and not operands and _are_large_logits(x):
                     _warn_of_whole_logits(x)
-                for each in operands or [x]:
+                new = {id(y): y for y in operands if id(y) not in sent}
+                sent.update(new)
+                for each in new.values() if operands else [logits.computed(x)]:
                     self._add(each, names.get(id(x), "an output"), is_lazy=id(x) not in main)
             others = [(i, x) for i, x in enumerate(packed.tensors) if not self._heads[i]]
             self._retaining = [i for i, x in others if x.retains_grad]  # as the model has asked
@@ -111,10 +114,11 @@ class Results:
         """Returns the arguments of the constructor, with `tensors` in the place of its own."""
         remaining = iter(tensors)
         restored = []
+        operands: dict[int, Tensor] = defaultdict(lambda: next(remaining))
         for head in self._heads:
             if head:
-                steps, count = head
-                restored.append(logits.defer(steps, list(itertools.islice(remaining, count))))
+                formula, keys = head
+                restored.append(logits.defer(formula, [operands[key] for key in keys]))
             else:
                 restored.append(next(remaining))
         for position in self._retaining:
@@ -133,11 +137,11 @@ def _with_stand_ins(
     return [replace(next(numbers), x) if replace and is_cache(x) else x for x in references]
 
 
-def _parts_of_logits(x: Tensor) -> tuple[Sequence[Transform], Sequence[Tensor]]:
-    """Returns the steps and the operands of deferred logits, and of any other tensor none."""
+def _parts_of_logits(x: Tensor) -> tuple[Formula, Sequence[Tensor]]:
+    """Returns the formula and the operands of deferred logits, and of any other tensor none."""
     if head := own_logits.head_of(x):
-        return head.steps, (head.hidden, *head.weights)
-    return logits.parts_of(x) or ((), ())
+        return head.formula, (head.hidden, *head.weights)
+    return logits.parts_of(x) or (Formula(), ())
 
 
 def _source_of(x: Tensor) -> Tensor:
@@ -169,7 +173,7 @@ def _is_large(x: Tensor) -> TypeGuard[Sharded]:
 
 
 def _are_large_logits(x: Tensor) -> TypeGuard[Sharded]:
-    return is_split(x) and x.shape[-1] >= _VOCABULARY and x.nbytes >= LARGE_BYTES
+    return is_split(x) and x.shape[-1] >= VOCABULARY and x.nbytes >= LARGE_BYTES
 
 
 def _warn_of_whole_logits(x: Sharded) -> None:
@@ -182,7 +186,7 @@ def _warn_of_whole_logits(x: Sharded) -> None:
         return
     warn(
         f"the call at {source_line()} returns logits ({x.nbytes / 2**20:.0f} MiB) that do not come "
-        "straight from one linear layer, so its owner gets them whole and saves none of their "
+        "straight from linear layers, so its owner gets them whole and saves none of their "
         "memory; a loss inside the model's call would be split too",
         key="whole logits",
     )

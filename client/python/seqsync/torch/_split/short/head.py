@@ -13,19 +13,24 @@ from torch import Tensor, nn
 from seqsync._patches import patched
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._sharded.logits import sizes
+from seqsync.torch._sharded.logits.copies import WeightCopies
+from seqsync.torch._sharded.logits.formula import Formula
 from seqsync.torch._sharded.logits.head import dtype_of_linear
 from seqsync.torch._split.outputs import logits
 from seqsync.torch._split.short import tokens
 
-_VOCABULARY = 1 << 13  # the fewest classes that are taken for one
-_WIDENING = 10  # of a head; the layers of an MLP widen less
 _LARGE_LOGITS = 1 << 26  # elements, which take 256 MiB in float32
 
 
 def layers_like(module: nn.Module, shape: tuple[int, int]) -> tuple[nn.Linear, ...]:
-    """Returns the ordinary linear layers in `module` that have a weight of this `shape`."""
-    layers = (x for x in module.modules() if isinstance(x, nn.Linear))
-    return tuple(x for x in layers if (x.out_features, x.in_features) == shape and _is_ordinary(x))
+    """Returns the ordinary linear layers with a weight of this `shape`, and their adapters."""
+    classes, width = shape
+    layers = (x for x in module.modules() if isinstance(x, nn.Linear) and _is_ordinary(x))
+    wide = [x for x in layers if x.out_features == classes]
+    if not any(x.in_features == width for x in wide):
+        return ()
+    return tuple(x for x in wide if x.in_features == width or sizes.is_head(classes, x.in_features))
 
 
 def _is_ordinary(layer: nn.Linear) -> bool:
@@ -39,24 +44,27 @@ def deferring_if_large(
     if not tokens.are_many(inputs) or compat.uses_compile():  # whose graphs would break
         return contextlib.nullcontext()
     layers = (x for x in module.modules() if isinstance(x, nn.Linear) and _is_ordinary(x))
-    heads = [x for x in layers if x.out_features >= max(_VOCABULARY, _WIDENING * x.in_features)]
+    heads = [x for x in layers if sizes.is_head(x.out_features, x.in_features)]
     return deferring(heads, only_large=True)
 
 
 @contextlib.contextmanager
 def deferring(heads: Sequence[nn.Linear], only_large: bool = False) -> Iterator[None]:
     """Has these layers return deferred logits to this thread, for the duration of the block."""
+    copies = WeightCopies()
     with contextlib.ExitStack() as stack:
         for head in heads:
             # With fewer rows than features, the logits are smaller than a copy of the weight.
             rows = max(head.in_features, _LARGE_LOGITS // head.out_features) if only_large else 0
-            forward = functools.partial(_forward, head, threading.get_ident(), rows)
+            forward = functools.partial(_forward, head, copies, threading.get_ident(), rows)
             stack.enter_context(patched(head, "forward", forward))
         yield
 
 
 @compat.uncompiled
-def _forward(head: nn.Linear, thread: int, least_rows: int, input: Tensor) -> Tensor:
+def _forward(
+    head: nn.Linear, copies: WeightCopies, thread: int, least_rows: int, input: Tensor
+) -> Tensor:
     is_plain = type(head.weight) in (Tensor, nn.Parameter)
     if threading.get_ident() != thread or not is_plain or input.shape[:-1].numel() < least_rows:
         return nn.Linear.forward(head, input)
@@ -66,7 +74,7 @@ def _forward(head: nn.Linear, thread: int, least_rows: int, input: Tensor) -> Te
         return nn.Linear.forward(head, input)
     # These are copies, since FSDP2 frees the weights. The input's is the last, so that a hook on it
     # precedes the gradients of the weights.
-    weights = [weight.to(dtype, copy=True) for weight in weights]
+    weights = [copies.copy(weight, dtype) for weight in weights]
     hidden = input.to(dtype, copy=True)
     with torch.autocast(input.device.type, enabled=False):
-        return logits.defer((), [hidden, *weights])
+        return logits.defer(Formula(has_bias=head.bias is not None), [hidden, *weights])

@@ -1,6 +1,6 @@
 """Keeps the owner of a batch from holding all its logits, although its script computes the loss.
 
-    logits = defer(steps, (hidden, weight))  # computes nothing
+    logits = defer(formula, operands)        # computes nothing
     logits = logits[:, :-1].float()          # nor do the operators of `rules.py`
     loss = F.cross_entropy(logits.mT, y)     # those of `reductions.py` run on blocks of rows
 
@@ -18,9 +18,9 @@ from torch.autograd.graph import get_gradient_edge, saved_tensors_hooks
 
 from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._internals import compat, fsdp1
+from seqsync.torch._sharded.kernels.row_losses import UncomputedLogits
 from seqsync.torch._sharded.logits import head_chunks
-from seqsync.torch._sharded.logits.head_chunks import Transform
-from seqsync.torch._sharded.tensor import Uncomputed
+from seqsync.torch._sharded.logits.formula import Formula, side_by_side
 from seqsync.torch._split.outputs.logits import reductions, rules
 from seqsync.torch._split.outputs.logits.tensor import (
     LARGE_BYTES,
@@ -29,7 +29,7 @@ from seqsync.torch._split.outputs.logits.tensor import (
     gradients_of,
     is_deferred,
 )
-from seqsync.torch._split.outputs.logits.terms import Linear, RowWise, heads_of
+from seqsync.torch._split.outputs.logits.terms import Linear, RowWise, Term, heads_of
 from seqsync.torch._split.outputs.methods import READ_MEMORY, name_of
 
 _CHANGE_HISTORY = "requires_grad_ detach_ requires_grad=".split()
@@ -39,15 +39,18 @@ _RUN_BACKWARD = Tensor.backward, torch.autograd.backward, torch.autograd.grad
 _FABRIC = "lightning.fabric.wrappers", "lightning_fabric.wrappers"
 
 
-def defer(steps: Sequence[Transform], operands: Sequence[Tensor]) -> Tensor:
-    """Returns `own_logits.compute(steps, operands)` without computing it.
+def defer(formula: Formula, operands: Sequence[Tensor]) -> Tensor:
+    """Returns `formula.compute(operands)` without computing it.
 
     Nothing may write to `operands` later. Inside a custom autograd function or a backward pass,
-    `steps` compute the logits.
+    any step after the linear layers computes the logits.
     """
+    return formula.compute(operands, _deferred_linear)
+
+
+def _deferred_linear(*operands: Tensor) -> Tensor:
     with saved_tensors_hooks(Tensor.detach, lambda x: x):  # `save_on_cpu` would copy the operands
-        logits = _head(Linear(*operands), *operands)
-    return head_chunks.apply_steps(steps, logits)
+        return _head(Linear(*operands), *operands)
 
 
 def computed(x: Tensor) -> Tensor:
@@ -55,22 +58,34 @@ def computed(x: Tensor) -> Tensor:
     return as_plain(x, "a use as a plain tensor")
 
 
-def parts_of(x: Tensor) -> tuple[list[Transform], list[Tensor]] | None:
+def parts_of(x: Tensor) -> tuple[Formula, list[Tensor]] | None:
     """Returns the arguments with which `defer` gives `x` again, if there are any."""
     if not (isinstance(x, OwnLogits) and is_deferred(x)):
         return None
-    steps: list[Transform] = []
-    term = x.term
-    while not term.needs_whole_gradient() and term.passes_gradient == x.term.passes_gradient:
-        if isinstance(term, Linear):
-            return steps, [
-                each.read() if each.original is None else each.original for each in term.operands
-            ]
-        if not (isinstance(term, RowWise) and term.is_pointwise and len(term.parents) == 1):
-            break
-        steps.insert(0, term.on_rows)
-        (term,) = term.parents
-    return None
+    return _parts_of_term(x.term, x.term.passes_gradient, set())
+
+
+def _parts_of_term(
+    term: Term, passes_gradient: bool, seen: set[Term]
+) -> tuple[Formula, list[Tensor]] | None:
+    """Turns a pointwise function of linear layers into a formula, if it reads each only once."""
+    if term in seen or term.needs_whole_gradient() or term.passes_gradient != passes_gradient:
+        return None
+    seen.add(term)
+    if isinstance(term, Linear):
+        operands = [x.read() if x.original is None else x.original for x in term.operands]
+        return Formula(has_bias=len(operands) > 2), operands
+    if not (isinstance(term, RowWise) and term.is_pointwise):
+        return None
+    found = [parts for x in term.parents if (parts := _parts_of_term(x, passes_gradient, seen))]
+    if len(found) < len(term.parents):
+        return None
+    formulas, tensors = zip(*found, strict=True)
+    if len(found) == 1:
+        return formulas[0].then(term.on_rows), tensors[0]
+    formulas, hidden = side_by_side(formulas, [own[0] for own in tensors])
+    weights = [weight for own in tensors for weight in own[1:]]
+    return Formula(parts=formulas, join=term.on_rows), [hidden, *weights]
 
 
 def padded(
@@ -113,7 +128,7 @@ class _Head(torch.autograd.Function):
     def forward(ctx: Any, term: Linear, hidden: Tensor, *weights: Tensor) -> Tensor:
         ctx.set_materialize_grads(False)
         ctx.save_for_backward(hidden, *weights)
-        geometry = hidden.new_empty((*hidden.shape[:-1], term.classes), device="meta")
+        geometry = weights[0].new_empty((*hidden.shape[:-1], term.classes), device="meta")
         return OwnLogits.of(term, geometry, hidden.device)
 
     @staticmethod
@@ -122,18 +137,22 @@ class _Head(torch.autograd.Function):
             return (None,) * len(ctx.needs_input_grad)
         with torch.enable_grad():
             operands = [x.view_as(x) for x in ctx.saved_tensors]  # without the hooks of `x`
-            stand_in = head_chunks.stand_in((), operands)
-        return None, *gradients_of(stand_in, operands, computed(grad))
+            stand_in = head_chunks.stand_in(Formula(has_bias=len(operands) > 2), operands)
+        return None, *gradients_of([stand_in], operands, [computed(grad)])
 
 
 _head: Callable[..., Tensor] = compat.raw_apply(_Head)
 
 
-class OwnLogits(TermTensor, Uncomputed):
+class OwnLogits(TermTensor, UncomputedLogits):
     """Stands for deferred logits, or for the deferred result of an operator on them."""
 
     def computed(self) -> Tensor:
         return computed(self)
+
+    @compat.uncompiled
+    def apply_in_blocks(self, function: type, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        return reductions.apply_kernel(function, args, kwargs)
 
     @classmethod
     @compat.uncompiled
@@ -200,9 +219,12 @@ def _run_method(
     if name in _CHANGE_HISTORY:
         x.stored(name.rstrip("="))
     if name == "register_hook" and _is_of_fsdp(*rest, **kwargs):
-        operands = (each.original for head in heads_of([x.term]) for each in head.operands)
-        if (first := next((each for each in operands if each is not None), None)) is not None:
-            return first.register_hook(*rest, **kwargs)
+        handles = []
+        for head in heads_of([x.term]):
+            operands = [each.original for each in head.operands if each.original is not None]
+            handles += [first.register_hook(*rest, **kwargs) for first in operands[:1]]
+        if handles:
+            return handles[0]
     if name == "retain_grad" or (name == "register_hook" and not _is_of_fabric(*rest, **kwargs)):
         x.observe(name)
     return NotImplemented

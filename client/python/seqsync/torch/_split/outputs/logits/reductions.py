@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded.kernels import row_losses
 from seqsync.torch._split.outputs.logits.rules import fits, may_defer, term_of
 from seqsync.torch._split.outputs.logits.tensor import TermTensor, is_deferred, reduce
 from seqsync.torch._split.outputs.logits.terms import row_shape
@@ -40,10 +41,29 @@ def apply(function: Function, args: Sequence[Any], kwargs: dict[str, Any]) -> An
         _signature(rule).bind(function, *args, **kwargs)
     except TypeError:
         return NotImplemented
-    # A checkpoint must save the same tensors twice, and the logits may be computed in between.
-    if not is_deferred(args[0]) or not may_defer() or compat.in_checkpoint():
+    return rule(function, *args, **kwargs) if _may_reduce(args[0]) else NotImplemented
+
+
+def apply_kernel(function: type, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Likewise for an autograd function. The user's own kernel gets each block."""
+    x = args[0]
+    loss = row_losses.find(function, args, kwargs) if _may_reduce(x) else None
+    if loss is None or loss.logits is not x or x.term.axis != x.ndim - 1:
         return NotImplemented
-    return rule(function, *args, **kwargs)
+    if not all(fits(column, x) for column in loss.columns):
+        return NotImplemented
+    on_rows = loss.on_rows
+
+    def on_block(rows: Tensor, *columns: Tensor) -> list[Tensor]:
+        return [y[:, None] for y in on_rows(rows, *(column[:, 0] for column in columns))]
+
+    results = reduce(on_block, x, *(column[..., None] for column in loss.columns))
+    return loss.results([y.squeeze(-1) for y in results])
+
+
+def _may_reduce(x: object) -> bool:
+    # A checkpoint must save the same tensors twice, and the logits may be computed in between.
+    return is_deferred(x) and may_defer() and not compat.in_checkpoint()
 
 
 def _axes(x: Tensor, dim: Dims) -> list[int]:

@@ -13,8 +13,10 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._internals import compat
-from seqsync.torch._split.outputs.logits.tensor import TermTensor, is_deferred
+from seqsync.torch._split.outputs.logits.tensor import TermTensor, is_deferred, is_uncomputed
 from seqsync.torch._split.outputs.logits.terms import (
+    Codebooks,
+    Concatenation,
     Plain,
     RowWise,
     Selection,
@@ -28,6 +30,7 @@ _MAX_DEPTH = 100  # of a term, which is evaluated by recursion
 _VIEWS = """view _unsafe_view squeeze unsqueeze permute transpose t slice select split
     split_with_sizes unbind""".split()
 _UNTAGGED_POINTWISE = "_to_copy clone masked_fill where rsub xlogy softplus hardtanh".split()
+_WRITES = "add_ sub_ mul_ div_ tanh_ clamp_ masked_fill_".split()
 _SOFTMAXES = "_softmax _log_softmax".split()
 _FACTORIES = """empty_like zeros_like ones_like full_like rand_like randn_like new_empty new_zeros
     new_ones new_full new_empty_strided""".split()
@@ -36,8 +39,16 @@ _FACTORIES = """empty_like zeros_like ones_like full_like rand_like randn_like n
 def apply(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     """Returns the result of `operator` without computing any logits, or else `NotImplemented`."""
     namespace, _, name = compat.schema_of(operator).name.partition("::")
-    deferred = [each for each in args if is_deferred(each)]
-    if namespace != "aten" or not deferred or compat.schema_of(operator).is_mutable:
+    if namespace != "aten":
+        return NotImplemented
+    if name in ("cat", "stack"):
+        return _joined(operator, *args, **kwargs) if "out" not in kwargs else NotImplemented
+    if compat.schema_of(operator).is_mutable:
+        return _write(name, operator, args, kwargs) if name in _WRITES else NotImplemented
+    # After a write to a view, autograd makes that view again from its base, whose term is outdated.
+    is_usable = is_uncomputed if name in (*_VIEWS, "alias") else is_deferred
+    deferred = [each for each in args if is_usable(each)]
+    if not deferred:
         return NotImplemented
     x = deferred[0]
     if name == "detach":  # by which autograd also saves a result
@@ -55,6 +66,42 @@ def apply(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
 def may_defer() -> bool:
     """Gradients are never deferred. Nor is what a custom function reads, since it has its own."""
     return not (compat.in_backward() or compat.in_custom_function(None) or compat.in_transform())
+
+
+def _write(name: str, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """Runs a pointwise operator in place, by giving its target another term."""
+    x = args[0]
+    if not is_deferred(x) or (x.requires_grad and not torch.is_grad_enabled()):
+        return NotImplemented
+    overload = compat.schema_of(operator).overload_name or "default"
+    result = apply(getattr(getattr(torch.ops.aten, name[:-1]), overload), args, kwargs)
+    dtype = x.dtype
+    if result is NotImplemented or not torch.can_cast(result.dtype, dtype):
+        return NotImplemented
+    x.overwrite(RowWise(lambda rows: rows.to(dtype), [result.term], x.term.axis, is_pointwise=True))
+    return x
+
+
+def _joined(operator: Any, tensors: Sequence[Any], dim: int = 0) -> Any:
+    """Runs `cat` or `stack` along another axis than the classes, which must be last."""
+    if not (may_defer() and all(map(is_deferred, tensors))):
+        return NotImplemented
+    x = tensors[0]
+    kinds = {(y.term.axis + 1, y.ndim, y.dtype, y.device) for y in tensors}
+    if kinds != {(x.ndim, x.ndim, x.dtype, x.device)}:
+        return NotImplemented
+    try:
+        geometry = operator([y.geometry for y in tensors], dim)
+    except (RuntimeError, IndexError):  # the run on the values raises PyTorch's usual error
+        return NotImplemented
+    dim %= geometry.ndim
+    if dim == geometry.ndim - 1 or max(y.term.depth for y in tensors) > _MAX_DEPTH:
+        return NotImplemented
+    counts = [y.shape[:-1].numel() for y in tensors]
+    ranges = torch.arange(sum(counts), device=x.device).split(counts)
+    numbers = [own.view(y.shape[:-1]) for own, y in zip(ranges, tensors, strict=True)]
+    rows = Concatenation([y.term for y in tensors], counts)
+    return x.of(Selection(rows, operator(numbers, dim), geometry.ndim - 1), geometry, x.device)
 
 
 def _by_axis(
@@ -75,6 +122,8 @@ def _by_axis(
         bounds = args[2:]
         term = RowWise(lambda rows: operator(rows, 1, *bounds), [x.term], x.term.axis)
         return x.of(term, operator(x.geometry, *args[1:]), x.device, base=x)
+    if name == "view" and (codebooks := _split_classes(x, args[1])) is not None:
+        return codebooks
     return _view(operator, x, args[1:], kwargs) if name in _VIEWS else NotImplemented
 
 
@@ -113,6 +162,21 @@ def _view(operator: Any, x: TermTensor, rest: Sequence[Any], kwargs: dict[str, A
         term = Selection(x.term, part.select(axes[-1], 0), axes[-1])
         results.append(x.of(term, geometry, x.device, base=x))
     return compat.tree_unflatten(results, layout)
+
+
+def _split_classes(x: TermTensor, shape: Any) -> Tensor | None:
+    """Returns the view with this `shape`, if it cuts the classes into several codebooks."""
+    if isinstance(shape, torch.dtype) or x.term.axis != x.ndim - 1 or not x.numel():
+        return None
+    try:
+        geometry = x.geometry.view(shape)
+    except (RuntimeError, ValueError):  # the run on the values raises PyTorch's usual error
+        return None
+    codes = geometry.shape[-1] if geometry.ndim else 1
+    if not 1 < codes < x.shape[-1] or x.shape[-1] % codes:
+        return None
+    term = Codebooks(x.term, x.shape[-1] // codes, geometry.ndim - 1)
+    return x.of(term, geometry, x.device, base=x)
 
 
 def _index(x: TermTensor, indices: Sequence[Tensor | None]) -> Any:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import dataclasses
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor
@@ -34,7 +34,7 @@ from seqsync.torch._split.outputs.logits.terms import (
 
 LARGE_BYTES = 16 << 20  # of logits that get a warning if they are computed whole
 
-# From blocks of rows to a tensor with as many rows, which any integer tensors may follow.
+# From blocks of rows to tensors with as many rows.
 Reduction = Callable[..., Sequence[Tensor]]
 
 _NO_MEMORY = (
@@ -50,6 +50,8 @@ class _Memory:
     term: Term
     geometry: Tensor
     whole: Tensor | None = None
+    # Each write so far has given the view with this geometry the values of this term.
+    writes: list[tuple[Term, Tensor]] = dataclasses.field(default_factory=list)
 
 
 class TermTensor(Tensor):
@@ -58,6 +60,7 @@ class TermTensor(Tensor):
     term: Term
     geometry: Tensor  # a meta tensor with the same shape, strides, offset and type
     memory: _Memory
+    known_writes: int  # how many of the writes to `memory` its term includes
 
     @classmethod
     def of(
@@ -79,7 +82,15 @@ class TermTensor(Tensor):
         x.term = term
         x.geometry = geometry
         x.memory = _Memory(term, geometry) if base is None else base.memory
+        x.known_writes = 0 if base is None else base.known_writes
         return x
+
+    def overwrite(self, term: Term) -> None:
+        """Takes the values of `term`. A later read of any other view computes all values."""
+        term.tensor = weakref.ref(self)
+        self.term = term
+        self.memory.writes.append((term, self.geometry))
+        self.known_writes += 1
 
     def stored(self, reader: str) -> Tensor:
         """Returns the values without autograd. The first call computes them for all views."""
@@ -87,9 +98,8 @@ class TermTensor(Tensor):
         if memory.whole is None:
             self.warn_of(reader)
             with torch.inference_mode(False), torch.no_grad():
-                memory.whole = _whole(memory.term, memory.geometry, self.device)
-        geometry = self.geometry
-        return memory.whole.as_strided(geometry.shape, geometry.stride(), geometry.storage_offset())
+                memory.whole = _whole(memory, self.device)
+        return _view_like(memory.whole, self.geometry)
 
     def plain(self, reader: str) -> Tensor:
         """Returns a view that is a plain tensor, and has a gradient in any mode."""
@@ -127,17 +137,30 @@ class TermTensor(Tensor):
         )
 
 
-def is_deferred(x: object) -> bool:
+def is_uncomputed(x: object) -> TypeGuard[TermTensor]:
     """Returns whether `x` is a tensor whose values have not been computed yet."""
     return isinstance(x, TermTensor) and x.memory.whole is None
 
 
-def _whole(term: Term, geometry: Tensor, device: torch.device) -> Tensor:
-    shape = geometry.shape
-    whole = torch.empty_strided(shape, geometry.stride(), dtype=geometry.dtype, device=device)
-    for index in terms.blocks([term], terms.row_shape(shape, term.axis).numel(), device):
-        table, coordinates = terms.locate(whole, shape, term.axis, index)
-        table[coordinates] = RowBlock().rows(term, index)
+def is_deferred(x: object) -> bool:
+    """Returns whether the values of `x` have not been computed, and its term describes them."""
+    return is_uncomputed(x) and x.known_writes == len(x.memory.writes)
+
+
+def _view_like(whole: Tensor, geometry: Tensor) -> Tensor:
+    return whole.as_strided(geometry.shape, geometry.stride(), geometry.storage_offset())
+
+
+def _whole(memory: _Memory, device: torch.device) -> Tensor:
+    base = memory.geometry
+    whole = torch.empty_strided(base.shape, base.stride(), dtype=base.dtype, device=device)
+    # Of several writes to one view, only the last counts.
+    layers = {id(x): (term, x) for term, x in [(memory.term, base), *memory.writes]}
+    for term, geometry in layers.values():
+        view = _view_like(whole, geometry)
+        for index in terms.blocks([term], terms.row_shape(view.shape, term.axis).numel(), device):
+            table, coordinates = terms.locate(view, view.shape, term.axis, index)
+            table[coordinates] = RowBlock().rows(term, index)
     return whole
 
 
@@ -197,20 +220,28 @@ class _Job:
         results = [self._results(RowBlock(), index) for index in self._blocks()]
         return tuple(torch.cat(parts) for parts in zip(*results, strict=True))
 
-    def backward(self, grad: Tensor) -> list[Tensor | None]:
-        """Returns the gradients of `inputs` and of `operands`. Only one of the two gets any."""
+    def backward(self, grads: dict[int, Tensor]) -> list[Tensor | None]:
+        """Returns the gradients of `inputs` and of `operands`. Only one of the two gets any.
+
+        `grads` has those of the results, by their position.
+        """
         is_observed = any(term.needs_whole_gradient() for term in self._reached)
         if is_observed or torch.is_grad_enabled() or not self._has_shortcut:
-            return [*self._gradients_of_inputs(grad), *[None] * len(self.operands)]
+            return [*self._gradients_of_inputs(grads), *[None] * len(self.operands)]
         sums = GradientSums()
         for index in self._blocks():
             block = RowBlock()
             with torch.enable_grad():
-                result = self._results(block, index)[0]
-            block.add_gradients(result, grad[index], sums)
-        return [*[None] * len(self.inputs), *map(sums.get, self.operands)]
+                results = self._results(block, index)
+            block.add_gradients([(results[i], x[index]) for i, x in grads.items()], sums)
+            del block, results  # which hold logits
+        # Autograd gives zeros to the unread parts of a stack, and weight decay acts on those.
+        stacks = [term for term in self._reached if isinstance(term, terms.Concatenation)]
+        stacked = {x for term in terms.ancestry(stacks, by_gradient=True) for x in term.operands}
+        found = [sums[x] if x in stacked else sums.get(x) for x in self.operands]
+        return [*[None] * len(self.inputs), *found]
 
-    def _gradients_of_inputs(self, grad: Tensor) -> list[Tensor | None]:
+    def _gradients_of_inputs(self, grads: dict[int, Tensor]) -> list[Tensor | None]:
         """Differentiates all rows at once."""
         for term in self._terms:
             for operand in term.operands:
@@ -218,15 +249,17 @@ class _Job:
         with torch.enable_grad(), self._autocast.restored():
             inputs = [as_plain(x, "the gradient of the logits") for x in self.inputs]
             rows = [x.movedim(self.axis, -1) for x in inputs]
-            result = self._function(*(x.reshape(self._count, x.shape[-1]) for x in rows))[0]
-        grads = gradients_of(result, rows, grad)
-        return [None if x is None else x.movedim(-1, self.axis) for x in grads]
+            results = self._function(*(x.reshape(self._count, x.shape[-1]) for x in rows))
+        found = gradients_of([results[i] for i in grads], rows, list(grads.values()))
+        return [None if x is None else x.movedim(-1, self.axis) for x in found]
 
 
-def gradients_of(result: Tensor, inputs: Sequence[Tensor], grad: Tensor) -> list[Tensor | None]:
+def gradients_of(
+    results: Sequence[Tensor], inputs: Sequence[Tensor], given: Sequence[Tensor]
+) -> list[Tensor | None]:
     """Differentiates within a backward pass, with a graph if that pass builds one."""
     wanted = [x for x in inputs if x.requires_grad]
-    grads = iter(torch.autograd.grad(result, wanted, grad, create_graph=torch.is_grad_enabled()))
+    grads = iter(torch.autograd.grad(results, wanted, given, create_graph=torch.is_grad_enabled()))
     return [next(grads) if x.requires_grad else None for x in inputs]
 
 
@@ -236,14 +269,16 @@ class _Reduce(torch.autograd.Function):
         ctx.set_materialize_grads(False)
         ctx.save_for_backward(torch.empty(0))
         ctx.job = weakref.ref(job)
-        return job.forward()
+        with saved_tensors_hooks(Tensor.detach, lambda x: x):  # a kernel may use autograd itself
+            return job.forward()
 
     @staticmethod
-    def backward(ctx: Any, grad: Tensor | None, *_: object) -> tuple[Tensor | None, ...]:
-        if grad is None:
+    def backward(ctx: Any, *grads: Tensor | None) -> tuple[Tensor | None, ...]:
+        given = {i: grad for i, grad in enumerate(grads) if grad is not None}
+        if not given:
             return (None,) * len(ctx.needs_input_grad)
         ctx.saved_tensors  # noqa: B018 (it raises if an earlier pass has freed the job)
-        return None, *ctx.job().backward(grad)
+        return None, *ctx.job().backward(given)
 
 
 _apply: Callable[..., tuple[Tensor, ...]] = compat.raw_apply(_Reduce)

@@ -10,6 +10,7 @@ never changes its value, whatever the script writes to the tensor that it descri
 
 from __future__ import annotations
 
+import itertools
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
@@ -19,6 +20,7 @@ from torch import Tensor
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.logits import head_chunks
+from seqsync.torch._sharded.logits.formula import linear
 
 
 class TermOperand:
@@ -121,21 +123,14 @@ class Linear(Term):
 
     def rows(self, index: Tensor, block: RowBlock) -> Tensor:
         weights = (operand.read() for operand in self.operands[1:])
-        return head_chunks.linear(self._input.rows(index, block), *weights)
+        return linear(self._input.rows(index, block), *weights)
 
     def add_gradient(self, index: Tensor, grad: Tensor, sums: GradientSums) -> None:
-        hidden, weight, *biases = self.operands
+        hidden, *weights = self.operands
         if hidden.original is not None:
-            self._input.add_gradient(index, grad @ weight.read(), sums)
-        if weight.original is not None:
-            rows = self._input.rows(index, RowBlock())
-            if grad.dtype == sums[weight].dtype:
-                sums[weight].addmm_(grad.T, rows)
-            else:
-                sums[weight] += grad.T @ rows
-        for bias in biases:
-            if bias.original is not None:
-                sums[bias] += grad.sum(0, dtype=sums[bias].dtype)
+            self._input.add_gradient(index, grad @ weights[0].read(), sums)
+        totals = [None if x.original is None else sums[x] for x in weights]
+        head_chunks.accumulate(grad, self._input.rows(index, RowBlock()), *totals)
 
 
 class RowWise(Term):
@@ -167,6 +162,36 @@ class Selection(Term):
         return block.rows(self.parents[0], self._numbers[index])
 
 
+class Concatenation(Term):
+    """Describes the rows of all `parents`, one after another. `counts` says how many each has."""
+
+    def __init__(self, parents: Sequence[Term], counts: Sequence[int]) -> None:
+        super().__init__(1, parents)
+        self._bounds = list(itertools.accumulate(counts, initial=0))
+
+    def rows(self, index: Tensor, block: RowBlock) -> Tensor:
+        if not len(index):
+            return block.rows(self.parents[0], index)
+        ordered, order = index.sort()
+        cuts = torch.searchsorted(ordered.cpu(), torch.tensor(self._bounds, device="cpu"))
+        parts = zip(self.parents, ordered.split(cuts.diff().tolist()), self._bounds, strict=False)
+        found = [block.rows(parent, own - first) for parent, own, first in parts if len(own)]
+        return torch.cat(found)[order.argsort()]
+
+
+class Codebooks(Term):
+    """Describes the rows of `parent`, each cut into `count` rows with fewer classes."""
+
+    def __init__(self, parent: Term, count: int, axis: int) -> None:
+        super().__init__(axis, [parent])
+        self._count = count
+
+    def rows(self, index: Tensor, block: RowBlock) -> Tensor:
+        needed, positions = (index // self._count).unique(return_inverse=True)
+        rows = block.rows(self.parents[0], needed).unflatten(1, (self._count, -1))
+        return rows[positions, index % self._count]
+
+
 class RowBlock:
     """Computes some rows of terms, each once. With gradients enabled, it keeps their graph."""
 
@@ -187,14 +212,16 @@ class RowBlock:
             self._known[key] = index, rows  # which keeps the id of `index` in use
         return self._known[key][1]
 
-    def add_gradients(self, result: Tensor, grad: Tensor, sums: GradientSums) -> None:
-        """Passes `grad`, which is that of a function of this block's rows, on to the operands."""
+    def add_gradients(self, pairs: Sequence[tuple[Tensor, Tensor]], sums: GradientSums) -> None:
+        """Passes gradients on to the operands. Each pair has a result and its gradient."""
         self._known.clear()
-        if not result.requires_grad:
+        pairs = [(result, grad) for result, grad in pairs if result.requires_grad]
+        if not pairs:
             return
+        results, given = zip(*pairs, strict=True)
         leaves = [rows for _, _, rows in self._leaves]
-        with torch.autocast(result.device.type, enabled=False):
-            grads = torch.autograd.grad(result, leaves, grad, allow_unused=True)
+        with torch.autocast(results[0].device.type, enabled=False):
+            grads = torch.autograd.grad(results, leaves, given, allow_unused=True)
             for (term, index, _), found in zip(self._leaves, grads, strict=True):
                 if found is not None:
                     term.add_gradient(index, found, sums)
@@ -242,9 +269,9 @@ def blocks(terms: Iterable[Term], count: int, device: torch.device) -> Iterator[
 
     Without rows, there is one empty block.
     """
-    size = max(count // 4, 1)
-    for head in heads_of(terms):
-        fitting = head_chunks.CHUNK_ELEMENTS[device.type] // head.classes
-        size = min(size, max(head.width // 4, fitting, 1))
+    heads = heads_of(terms)
+    classes = max((head.classes for head in heads), default=1)
+    width = max((head.width for head in heads), default=1)
+    size = head_chunks.chunk_rows(count, classes, width, device)
     for first in range(0, max(count, 1), size):
         yield torch.arange(first, min(first + size, count), device=device)

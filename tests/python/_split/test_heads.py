@@ -1,0 +1,180 @@
+"""Heads that are more than one linear layer keep their logits in blocks, and train as without."""
+
+import functools
+import os
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from turns.support import launch as launch
+from turns.support import with_deepspeed as with_deepspeed
+from versions import needs
+
+from _split.support import WIDTH, Net, compare
+from seqsync.torch._split.outputs.logits.tensor import is_deferred
+from seqsync.torch._split.outputs.logits.terms import heads_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.thorough]
+
+CLASSES = 1 << 13
+TOKENS = 51  # so that each chunk is too large to be gathered at once
+FEATURES = 3 * WIDTH
+
+
+def loss_of(logits):
+    rows = logits.reshape(-1, logits.shape[-1])
+    return F.cross_entropy(rows, torch.arange(len(rows), device=rows.device))
+
+
+class Chunks(Net):
+    """Returns a list of chunks, as torchtune and litgpt do. Each has fewer rows than features."""
+
+    copies = 1  # of weights that the owner gets, or None if it gets the logits themselves
+
+    def __init__(self):
+        super().__init__()
+        self.head = nn.Linear(FEATURES, CLASSES)
+
+    def logits(self, hidden):
+        return [self.head(rows) for rows in hidden.chunk(3, 1)]
+
+    def loss(self, logits):
+        return sum(map(loss_of, logits))
+
+    def forward(self, x, with_loss):
+        logits = self.logits(super().forward(x).repeat(1, 1, 3))
+        return logits, self.loss(logits) if with_loss else None
+
+
+class JoinedChunks(Chunks):
+    def logits(self, hidden):
+        return [torch.cat(super().logits(hidden), 1)]
+
+
+class WriteBetweenChunks(Chunks):
+    def logits(self, hidden):
+        first, second = hidden.chunk(2, 1)
+        logits = [self.head(first)]
+        self.head.bias.data.neg_()
+        logits.append(self.head(second))
+        self.head.bias.data.neg_()
+        return logits
+
+
+class Lora(Chunks):
+    """The adapter has a wider type than the head, as in PEFT."""
+
+    copies = 2
+    dtype = torch.float64
+
+    def __init__(self):
+        super().__init__()
+        self.head.requires_grad_(False)
+        self.lora = nn.Sequential(nn.Linear(FEATURES, 2), nn.Linear(2, CLASSES, bias=False))
+        self.lora.to(self.dtype)
+
+    def logits(self, hidden):
+        return [(self.head(hidden) + self.lora(hidden.double()) * 2).float()]
+
+
+class LoraInPlaceOnChunks(Lora):
+    dtype = torch.float32
+
+    def logits(self, hidden):
+        chunks = []
+        for rows in hidden.chunk(3, 1):
+            logits = self.head(rows)
+            logits += self.lora(rows)
+            logits /= 0.7
+            chunks.append(logits)
+        return chunks
+
+
+class Codebooks(Chunks):
+    copies = 3
+
+    def __init__(self):
+        super().__init__()
+        self.head = nn.ModuleList(nn.Linear(FEATURES, 1024) for _ in range(3))
+
+    def logits(self, hidden):
+        return [torch.stack([head(hidden) for head in self.head], 1) / 2]
+
+    def loss(self, logits):
+        """DDP needs a gradient for the codebook that this leaves out."""
+        return sum(loss_of(logits[0][:, :, 1:][:, i].contiguous()) for i in (0, -1))
+
+
+class CodebooksAsSamples(Codebooks):
+    """MusicGen returns them so. Here each also has an input of its own."""
+
+    def logits(self, hidden):
+        codebooks = [head(hidden + i) for i, head in enumerate(self.head)]
+        return [torch.stack(codebooks, 1).flatten(0, 1)]
+
+    def loss(self, logits):
+        return loss_of(logits[0][1]) + loss_of(logits[0][-1])
+
+
+class CodebooksOfOneLayer(Chunks):
+    copies = 4
+
+    def logits(self, hidden):
+        return [self.head(hidden).unflatten(-1, (4, -1))]
+
+    def loss(self, logits):
+        return loss_of(logits[0][:, :, 2])
+
+
+class ComputedCodebooks(Codebooks):
+    copies = None
+
+    def logits(self, hidden):
+        return [super().logits(hidden)[0].cumsum(1)]
+
+
+class Shifted(Chunks):
+    def logits(self, hidden):
+        return [self.head(hidden)[:, 1:]]
+
+
+def training(make, job, has_short_batches=False):
+    """The loss is outside the call, and then inside."""
+    model = job.wrap(make)
+
+    def step(_, number):
+        is_short = has_short_batches and number and job.rank
+        batch = torch.cat([job.batch(TOKENS // 3 if is_short else TOKENS) for _ in range(2)])
+        logits, loss = model(batch, with_loss=number == 2)
+        loss = job.nets[0].loss(logits) if loss is None else loss
+        if os.environ.get("SEQSYNC_SPLIT") and make.copies and not is_short:
+            assert all(map(is_deferred, logits)), (make, number)
+            heads = heads_of(x.term for x in logits)
+            assert len({x.operands[1].read().data_ptr() for x in heads}) == make.copies, make
+        return loss
+
+    job.train(model, step)
+
+
+def cases(wrapper, models, **options):
+    return [(wrapper, functools.partial(training, make, **options)) for make in models]
+
+
+USUAL = Chunks, LoraInPlaceOnChunks, Codebooks
+OTHERS = JoinedChunks, WriteBetweenChunks, Lora, CodebooksAsSamples, CodebooksOfOneLayer
+
+
+@pytest.mark.oldest
+def test_ddp(launch):
+    launch(compare, 2, cases("DDP", [*USUAL, *OTHERS, ComputedCodebooks]))
+
+
+@needs("torch", "2.6", "FSDP2 on CPUs")
+def test_sharded_weights(launch, with_deepspeed):
+    launch(compare, 2, cases("FSDP2", USUAL) + cases("ZeRO-3", USUAL))
+
+
+def test_short_batches_beside_long_ones(launch):
+    models = [*USUAL, Lora, Shifted]
+    launch(compare, 2, cases("DDP", models, has_short_batches=True))
