@@ -23,7 +23,7 @@ from versions import needs
 import seqsync
 from _split.loops import llama
 from _split.short import threshold
-from _split.support import WIDTH, compare
+from _split.support import WIDTH, compare, expecting
 
 pytestmark = pytest.mark.slow
 thorough = pytest.mark.thorough
@@ -200,6 +200,7 @@ READERS = [
 ]
 
 
+@expecting(warning="saves little memory")  # with so few tokens, whole keys outweigh the maps
 def readers(job):
     model = job.wrap(lambda: Net(layers=len(READERS)))
     for is_early in True, False:
