@@ -180,7 +180,16 @@ def summed(x):
     return x
 
 
+@torch.inference_mode()
+def written_through_an_alias(x):
+    """The schema of dropout does not say that it may return its operand."""
+    y = x.clone()
+    torch.dropout(y, 0.5, False).add_(1)
+    return x + 2 * y
+
+
 READERS = [
+    written_through_an_alias,
     on_thread,
     on_two_streams,
     saved,

@@ -243,18 +243,29 @@ def _run(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     """Runs `operator` on the values. Those that it may write to, or keep, become permanent."""
     schema = compat.schema_of(operator)
     # Only the schemas of ATen are trusted. That of a collective, for one, shows no write.
-    may_alias = operator.is_view or "unsafe" in schema.name or schema.name == "aten::set_"
-    only_reads = schema.name.startswith("aten::") and not may_alias
+    only_reads = schema.name.startswith("aten::")
     written = compat.written_arguments(operator, args, kwargs)
     for x in written if only_reads else compat.tree_leaves((args, kwargs)):
         if isinstance(x, LazyTensor):
             x._own_values()
     values, options = compat.tree_map_only(LazyTensor, lambda x: x._read(x.device), (args, kwargs))
     result = operator(*values, **options)
+    if aliased := _aliased_by(result, (args, kwargs), (values, options)):
+        for x in aliased:
+            x._own_values()
+        return _run(operator, args, kwargs)
     for x, value in zip(written, compat.written_arguments(operator, values, options), strict=True):
         if isinstance(x, LazyTensor) and not value.is_set_to(x._own_values()):  # as by `squeeze_`
             x._become(value)
     return result
+
+
+def _aliased_by(result: object, operands: object, values: object) -> list[LazyTensor]:
+    """Returns the operands whose read-only `values` a write to `result` would reach."""
+    results = [y for y in compat.tree_leaves(result) if type(y) is Tensor]
+    pairs = zip(compat.tree_leaves(operands), compat.tree_leaves(values), strict=True)
+    loaded = [(x, value) for x, value in pairs if _source_of(x)]
+    return [x for x, value in loaded if any(compat.is_alias(y, value) for y in results)]
 
 
 def _run_backward(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:

@@ -371,22 +371,18 @@ class CallInTurns:
 
     @contextlib.contextmanager
     def _fetching(self) -> Iterator[None]:
-        """Interrupts the script while the waiting ranks send it an output. They then wait again."""
-        state = self.state
-        with self._lock:
+        """Interrupts a thread of the script while the waiting ranks send it an output.
+
+        This call keeps its phase, so that another thread still finds it and can release it.
+        """
+        with self._lock, phases.new_call(self.model, Phase.AGREEING):
             self._check_not_failed()
-            if state.phase is not Phase.HOLDING:
-                yield
-                return
-            state.move_to(Phase.RELAY)
             try:
-                with state.joined():
-                    yield
+                yield
             except BaseException as error:
                 self.model.abort(error)
-                state.move_to(Phase.ENDED)
+                self.state.move_to(Phase.ENDED)
                 raise
-            state.move_to(Phase.HOLDING)
 
     def _release(self, cause: str | None) -> None:
         """Turns a relay into a replay, since this rank's script needs the others."""
