@@ -13,6 +13,7 @@ from seqsync.errors import Error, warn
 
 KEEP_ATTENTION = "SEQSYNC_KEEP_ATTENTION"
 TILE_TOKENS = "SEQSYNC_TILE_TOKENS"
+SKIP_PADDING = "SEQSYNC_SKIP_PADDING"
 SPLIT_ABOVE = "SEQSYNC_SPLIT_ABOVE"
 SPLIT_CALLS = "SEQSYNC_SPLIT_CALLS"
 SPLIT_PREDICTIONS = "SEQSYNC_SPLIT_PREDICTIONS"  # `parallelize(trainer)` reads it too
@@ -20,7 +21,7 @@ SPLIT_PREDICTIONS = "SEQSYNC_SPLIT_PREDICTIONS"  # `parallelize(trainer)` reads 
 
 def values() -> dict[str, str]:
     """Returns the variables that all ranks must share, with "" for one that is not set."""
-    names = KEEP_ATTENTION, TILE_TOKENS, SPLIT_ABOVE, SPLIT_CALLS, SPLIT_PREDICTIONS
+    names = KEEP_ATTENTION, TILE_TOKENS, SKIP_PADDING, SPLIT_ABOVE, SPLIT_CALLS, SPLIT_PREDICTIONS
     return {name: os.environ.get(name, "").strip() for name in names}
 
 
@@ -60,6 +61,14 @@ def split_calls() -> str:
     if text not in ("", "training", "all"):
         raise Error(f"{SPLIT_CALLS} is {text!r}; set it to training or all, or unset it", "CONFIG")
     return text
+
+
+def skips_padding() -> bool | None:
+    """Returns whether SEQSYNC_SPLIT is to skip padding, if the user has said that."""
+    text = os.environ.get(SKIP_PADDING, "").strip()
+    if text not in ("", "0", "1"):
+        raise Error(f"{SKIP_PADDING} is {text!r}; set it to 1 or 0, or unset it", "CONFIG")
+    return text == "1" if text else None
 
 
 def warn_of_unused_threshold() -> None:

@@ -76,6 +76,7 @@ class SplitRun:
         self.has_started = True
         if accelerator := self._accelerator and self._accelerator():
             _check_no_other_parallelism(accelerator)
+        _option_variables.skips_padding()  # raises for a wrong value, before a turn can fail of it
         return _option_variables.memory_options()
 
     def note_split(self, names: str, size: int) -> None:

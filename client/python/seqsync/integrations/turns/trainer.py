@@ -68,7 +68,7 @@ class _Steps:
             return step(*args, **kwargs)
         with contextlib.ExitStack() as stack:
             trainer = self._trainer
-            stack.enter_context(self.step(trainer.model, _reads_only_loss(trainer)))
+            stack.enter_context(self.step(trainer.model, _is_standard(trainer, "training_step")))
             stack.enter_context(late_metrics.if_known(self._trainer))
             return step(*args, **kwargs)
 
@@ -82,7 +82,10 @@ class _Steps:
         ):
             return step(model, inputs, *args, **kwargs)
         with contextlib.ExitStack() as stack:
-            stack.enter_context(self.step(self._trainer.model))
+            reads_only_loss = prediction_loss_only and _is_standard(
+                self._trainer, "prediction_step"
+            )
+            stack.enter_context(self.step(self._trainer.model, bool(reads_only_loss)))
             if generates:  # after the step has begun, which may wrap `generate` for good
                 stack.enter_context(wrapping_generate(self._trainer, _generate_in_turns))
             return step(model, inputs, *args, **kwargs)
@@ -100,9 +103,9 @@ class _Steps:
             return loop(*args, **kwargs)
 
 
-def _reads_only_loss(trainer: Any) -> bool:
-    """Returns whether its training step is Trainer's own, and takes the loss from the model."""
-    methods = (getattr(type(trainer), name) for name in ("training_step", "compute_loss"))
+def _is_standard(trainer: Any, step: str) -> bool:
+    """Returns whether its method `step` is Trainer's own, and takes the loss from the model."""
+    methods = (getattr(type(trainer), name) for name in (step, "compute_loss"))
     homes = {getattr(method, "__globals__", {}).get("__name__") for method in methods}
     if homes != {"transformers.trainer"} or "compute_loss" in vars(trainer):
         return False

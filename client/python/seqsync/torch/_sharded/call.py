@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from seqsync import _packages
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.call import Call
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
@@ -39,6 +39,9 @@ T = TypeVar("T")
 
 MIN_TOKENS = 16  # a shorter axis is not worth splitting
 _CONTEXT_MAX = 1024  # tokens of a sample
+# A line of a model with over a hundred layers makes a few hundred exchanges in a forward pass.
+_MANY_EXCHANGES = 1000
+_UNTRACED_EXCHANGES = 200  # the first of a call, whose lines are not worth a look at the stack
 READ_REMEDY = (
     "a sharded tensor is spread over the ranks, so all ranks must make the same uses of it, with "
     "equal operands; call seqsync.torch.whole(x) on every rank and use its result on one, or use "
@@ -108,6 +111,8 @@ class SplitCall(Call):
         self.decisions: dict[Hashable, Any] = {}  # see decisions.py
         self.attention: dict[Hashable, Any] = {}  # see rules/planned_attention.py
         self.bytes_moved = 0
+        self._exchanges = 0
+        self._exchanges_by_line: Counter[str] = Counter()
         self.gathers: Counter[tuple[str, str]] = Counter()  # bytes, by operator and source line
         # The runs of compiled graphs, by name, number of stretches, and operators outside them.
         self.graphs: Counter[tuple[str, int, tuple[str, ...]]] = Counter()
@@ -129,6 +134,7 @@ class SplitCall(Call):
         self.samples = 0  # in the batch, if that is known
         self.most_tokens = 0  # with which a split has begun so far
         self.most_ids = 0  # likewise, in an embedding
+        self.has_skipped_padding = False
         self.has_split_pixels = False  # in a convolution whose outputs need not be tokens
         self.deferred_head: tuple[int, int] | None = None  # its shape, unless it was computed
         self.script_stack = script_stack()
@@ -253,6 +259,21 @@ class SplitCall(Call):
         super().end(loss)
         if self.runtime.tables.is_full:  # they now last only as long as this call
             self.runtime.tables = Tables()
+
+    def count_exchange(self) -> None:
+        """Warns of a line that communicates so often that latency decides the time of the call."""
+        self._exchanges += 1
+        if self._exchanges <= _UNTRACED_EXCHANGES or not self.in_forward or self.group.size == 1:
+            return
+        line = source_line()
+        self._exchanges_by_line[line] += 1
+        if self._exchanges_by_line[line] == _MANY_EXCHANGES:
+            warn(
+                f"{line} makes over {_MANY_EXCHANGES} exchanges between the ranks in one call, "
+                "which is slow; if it is in a loop over windows, frames or tokens, compute them "
+                "together, as a batch or as one attention with a mask",
+                key=("many exchanges", line),
+            )
 
     def count_gather(self, nbytes: int) -> None:
         """Records a gather under the operator and the line of the script that caused it."""

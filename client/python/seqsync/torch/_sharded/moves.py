@@ -200,6 +200,7 @@ def _is_counted(call: SplitCall) -> bool:
 def _count_bytes(call: SplitCall, nbytes: int) -> None:
     if _is_counted(call):
         call.bytes_moved += nbytes
+        call.count_exchange()
 
 
 def _union(first: Axes, second: Axes) -> Axes | None:
@@ -295,7 +296,7 @@ def _as_whole(
     whole = _from_transport(_from_rows(rows, axes, placement.shape), dtype)
     if _is_counted(call):
         local_bytes = placement.count * rows[:1].nbytes
-        call.bytes_moved += whole.nbytes - local_bytes
+        _count_bytes(call, whole.nbytes - local_bytes)
         call.count_gather(whole.nbytes)
     if strides:
         strides = geometry.compact(shape, strides)

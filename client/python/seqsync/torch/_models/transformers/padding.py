@@ -7,11 +7,16 @@ The padding that is added to give per-rank batches one length is never returned.
     model(ids, attention_mask=mask)                               # SKIP_ALL
     model(ids, attention_mask=mask, output_hidden_states=True)    # COMPUTE
     model(ids, attention_mask=mask, output_attentions=True)       # READ
+
+Under SEQSYNC_SPLIT, the script may also read the logits of padding. So there it is skipped only if
+the call returns none, if Trainer reads only the loss, or with SEQSYNC_SKIP_PADDING=1.
 """
 
 from __future__ import annotations
 
 import enum
+import functools
+import logging
 import weakref
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
@@ -21,6 +26,7 @@ import torch
 from torch import Tensor, nn
 from transformers import GenerationMixin
 
+from seqsync import _option_variables
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.averaging import experts, owners
@@ -65,6 +71,7 @@ class _History:
     """What earlier calls of a model have shown, so that it restarts only once."""
 
     readers: set[Hashable] = field(default_factory=set)  # the kinds of call that have read padding
+    has_had_much_padding: bool = False
 
 
 _histories: weakref.WeakKeyDictionary[nn.Module, _History] = weakref.WeakKeyDictionary()
@@ -96,15 +103,21 @@ def run(
         outputs = yield from forward(treatment)
         caller_may_read = treatment is Treatment.SKIP_ALL and not hints.labels
         if not (caller_may_read and _lacks_padding(model, outputs)):
+            call.has_skipped_padding = True
             return _for_caller(call, hints, outputs)
         del outputs
     except NeedsPadding:
         pass  # leaving this block frees the activations
+    if running.turn and _option_variables.skips_padding() and _gathers_from_other_groups(call):
+        raise UnsupportedError(
+            f"{type(model).__name__} reads its padding, and cannot start again while several "
+            f"groups share its weights; set {_option_variables.SKIP_PADDING}=0"
+        )
     _histories[model].readers.add(_kind_of_call(model, inputs))
     snapshot.restore()
     call.flops = flops
     del logged[earlier_operators:]  # a repeat of the call will need no restart
-    return (yield from forward(Treatment.READ))
+    return (yield from forward(_after_read()))
 
 
 def _for_caller(call: SplitCall, hints: Hints, outputs: object) -> object:
@@ -130,7 +143,7 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
         value = option(model, inputs, name)
         if value is not None and value is not False:
             return Treatment.READ
-    if running.turn and running.turn.needs_padding:
+    if running.turn and _option_variables.skips_padding() is False:
         return Treatment.COMPUTE
     if hints.fills_cache:  # a later call may read any position, and a restart would append twice
         return Treatment.COMPUTE
@@ -149,14 +162,68 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
         return Treatment.COMPUTE
 
     history = _histories.setdefault(model, _History())
+    if not _may_try(call, inputs, hints):
+        _suggest_variable(call, history, outer, inputs, skipped_share)
+        return Treatment.COMPUTE
     if _kind_of_call(model, inputs) in history.readers:
-        treatment = Treatment.READ
+        treatment = _after_read()
     elif code := _script_code(outer, inputs):
         treatment = Treatment.COMPUTE
         _warn_of_cost(history, outer, code, skipped_share - added_share)
     # A hook may exist on one rank only.
     choices = call.group.numbers(int(treatment))
     return Treatment(min(choice for (choice,) in choices))
+
+
+def _needs_exact_outputs() -> bool:
+    """Returns whether the script knows nothing of seqsync, and may read the logits of padding."""
+    turn = running.turn
+    return turn is not None and turn.needs_padding and not _option_variables.skips_padding()
+
+
+def _may_try(call: SplitCall, inputs: Inputs, hints: Hints) -> bool:
+    """Returns whether the script is expected to read no logits of padding.
+
+    TRL's head scores only tokens that have a label. Its option only makes an attempt worthwhile:
+    `run` checks the outputs, whichever code has made them.
+    """
+    if running.turn is None or _option_variables.skips_padding():
+        return True
+    if not running.turn.needs_padding:
+        return torch.is_grad_enabled() or not _gathers_from_other_groups(call)
+    has_fused_head = inputs.get("fused_lm_head") is True and not hints.labels
+    return has_fused_head and not _gathers_from_other_groups(call)
+
+
+def _gathers_from_other_groups(call: SplitCall) -> bool:
+    """Returns whether a second start would wait for groups that may need none, as under FSDP."""
+    return call.runtime.groups.total > 1 and owners.has_sharded_weights(call.context.module)
+
+
+def _after_read() -> Treatment:
+    """Returns the treatment of a kind of call that has read skipped padding."""
+    return Treatment.COMPUTE if running.turn and running.turn.needs_padding else Treatment.READ
+
+
+def _suggest_variable(
+    call: SplitCall, history: _History, model: nn.Module, inputs: Inputs, share: float
+) -> None:
+    """Says once how to skip a large `share` of padding, unless that would have no effect."""
+    if share < _MUCH_PADDING or history.has_had_much_padding:
+        return
+    history.has_had_much_padding = True
+    is_first_rank = call.group.transport.first_rank + call.group.rank == 0
+    if is_first_rank and not _script_code(model, inputs):
+        _log_hint()
+
+
+@functools.lru_cache(1)
+def _log_hint() -> None:
+    logging.getLogger("seqsync").warning(  # Python hides lower levels by default
+        "seqsync: a quarter or more of a batch is padding, and is computed; if the loss and the "
+        "logs ignore the logits of padding, set %s=1 to save that time and memory",
+        _option_variables.SKIP_PADDING,
+    )
 
 
 def groups_run_in_lockstep(call: SplitCall, module: nn.Module) -> bool:
@@ -207,9 +274,9 @@ def _returns_only_logits(model: nn.Module) -> bool:
 
 
 def _lacks_padding(model: nn.Module, outputs: object) -> bool:
-    """Returns whether an output skips padding, besides the logits of a causal language model."""
+    """Returns whether an output skips padding, besides logits that may be zeros there."""
     tensors = [x for x in tensors_of(outputs).values() if x.ndim]
-    if _is_causal_lm(model) and tensors:
+    if _is_causal_lm(model) and tensors and not _needs_exact_outputs():
         logits = outputs.get("logits") if isinstance(outputs, Mapping) else tensors[0]
         tensors = [x for x in tensors if x is not logits]
     return any(is_split(x) and x.placement.skips_padding for x in tensors)

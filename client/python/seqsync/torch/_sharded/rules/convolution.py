@@ -263,6 +263,7 @@ def _fetch_halos(call: SplitCall, route: Route, local: Tensor, axis: int) -> Ten
         arrived = route.exchange(local, axis)
     if arrived is not None and not compat.in_backward():
         call.bytes_moved += arrived.nbytes
+        call.count_exchange()
     return arrived
 
 

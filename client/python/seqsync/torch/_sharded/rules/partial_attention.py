@@ -63,6 +63,7 @@ def attend(
         received = group.exchange(rows, placement.layout.counts, [placement.count] * group.size)
         by_rank = received.unflatten(0, (group.size, placement.count))
         call.bytes_moved += by_rank[1:].nbytes
+        call.count_exchange()
         return from_local(call, _merge(by_rank, sinks).to(dtype), (1,), placement)
 
 

@@ -241,6 +241,7 @@ class _Layer:
             out = route.layout.move(out, route.target)
 
         if call.in_forward:
+            call.count_exchange()
             call.flops["split"] += self._flops
             if self._to_plan:
                 call.bytes_moved += self._to_plan.received * sum(x[:1].nbytes for x in rows)

@@ -61,6 +61,7 @@ class Limits:
         are_unknown = call.has_split_pixels and attended <= call.group.size
         first = 0 if are_unknown else call.first_tokens
         self._counts.add(sizes, first, call.attended_tokens, call.group.size)
+        may_skip_padding |= call.has_skipped_padding
         tokens = attended if may_skip_padding else max(attended, first)
         share = tokens / call.group.size
         # A whole call has no tiles, so its layers need the memory of all its tokens.
