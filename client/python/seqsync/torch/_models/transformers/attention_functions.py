@@ -150,10 +150,12 @@ def planned(
     args: tuple[Any, ...],
     kwargs: _Options,
     original_tokens: _OriginalTokens | None,
+    windows: Keys | None = None,
 ) -> Result | None:
     """Returns the result of `original` from planned attention, or None if that does not apply.
 
-    `original_tokens` is given if the batch was joined from per-rank batches.
+    `original_tokens` is given if the batch was joined from per-rank batches. With `windows`, the
+    call stands for one on each of them, and its weights must not be read.
     """
     known = _unchanged(call, kind, original)
     if known is None:
@@ -163,7 +165,7 @@ def planned(
     if arguments.options.keys() & known.unsupported or not can_plan(*operands):
         return None
 
-    keys = _keys(call, kind, arguments, original_tokens)
+    keys = windows or _keys(call, kind, arguments, original_tokens)
     if keys and known.has_sinks and math.isinf(keys.margin):
         # A query without keys puts all its weight on the sink, and so gives zeros.
         keys = call.memo(("sinks", keys), keys.with_zeros)
@@ -171,11 +173,12 @@ def planned(
     own_call = own_function.AttentionCall(original, module, arguments.options, arguments.is_causal)
     script = own_function.BY_KIND[kind](own_call)
     script.has_dense_mask = kind == "sdpa" and arguments.mask is not None
+    counted_as = "sdpa" if windows else kind  # one process has no weights between two windows
     output = observe(
         "attention",
         operands,
         lambda: attend(call, *operands, keys, script=script, tokens_first=True, **options),
-        functools.partial(_kept_in_one_process, kind, known, arguments, options),
+        functools.partial(_kept_in_one_process, counted_as, known, arguments, options),
     )
     if output is None:
         return None

@@ -28,7 +28,15 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.family import Family, Hints, Samples
-from seqsync.torch._models.transformers import alibi, batches, handles, padding, routers, tokenwise
+from seqsync.torch._models.transformers import (
+    alibi,
+    batches,
+    handles,
+    padding,
+    routers,
+    tokenwise,
+    windows,
+)
 from seqsync.torch._models.transformers.generation import cache as kv
 from seqsync.torch._models.transformers.generation import calls, search
 from seqsync.torch._models.transformers.scope import ModelScope, Pass
@@ -60,6 +68,7 @@ class Transformers(Family):
         for module in model.modules():
             tokenwise.prepare(module)
             alibi.prepare(module)
+            windows.prepare(module)
             if type(module).__name__.endswith("RotaryEmbedding"):
                 wrap(module, _rotary)
         for name, module in model.named_modules():

@@ -54,6 +54,13 @@ def replace(
             stack.enter_context(_patches.eager_attention(python_module, new))
 
 
+def is_replaced(kind: str, namespace: dict[str, Any]) -> bool:
+    """Returns whether model code with these global variables gets our function of that `kind`."""
+    registry = namespace.get("ALL_ATTENTION_FUNCTIONS", {})
+    function = registry.get(kind, namespace.get("eager_attention_forward"))
+    return getattr(function, "func", None) is _attend_or_trace and function.args[1] == kind
+
+
 def _is_known_eager(function: Function) -> bool:
     """An unknown function is never planned, and its results may have any shapes."""
     source = attention_functions._unwrapped(function)

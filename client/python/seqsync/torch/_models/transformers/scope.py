@@ -28,7 +28,7 @@ from torch.nn import functional as F
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Hints
-from seqsync.torch._models.transformers import attention_functions, mask, registries
+from seqsync.torch._models.transformers import attention_functions, mask, registries, windows
 from seqsync.torch._models.transformers.generation import cached_attention
 from seqsync.torch._models.transformers.padding import Treatment, option
 from seqsync.torch._plan.mask import is_window
@@ -256,6 +256,8 @@ def _attention(
     kind: str, original: attention_functions.Function, module: nn.Module, *args: Any, **kwargs: Any
 ) -> attention_functions.Result:
     """Stands for the attention function `original`, which runs if the call cannot be planned."""
+    if lengths := windows.hidden_from(module):
+        return windows.attend(kind, original, module, args, kwargs, lengths)
     active = _active()
     if active is None:
         return original(module, *args, **kwargs)

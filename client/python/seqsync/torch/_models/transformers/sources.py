@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ast
 import functools
+from collections.abc import Iterator
 from pathlib import Path
 from types import FunctionType
 from typing import NamedTuple
@@ -63,11 +64,15 @@ def is_copy(function: object, model: str, name: str) -> bool:
     return definition is not None and definition.text == _text_of(model, name)
 
 
+def path_of(model: str) -> str:
+    """Returns the file that defines `model`, which this version of the library may lack."""
+    return str(Path(transformers.__file__).parent / "models" / model / f"modeling_{model}.py")
+
+
 @functools.lru_cache(32)
 def _text_of(model: str, name: str) -> str | None:
     """Returns the text of a function of `model`, without importing that model."""
-    path = Path(transformers.__file__).parent / "models" / model / f"modeling_{model}.py"
-    for definition in _definitions(str(path)).values():
+    for definition in _definitions(path_of(model)).values():
         if definition.name == name:
             return definition.text
     return None
@@ -75,19 +80,22 @@ def _text_of(model: str, name: str) -> str | None:
 
 @functools.lru_cache(128)
 def _definitions(path: str) -> dict[int, Definition]:
-    """Returns the functions of a file by their first line, which may be that of a decorator."""
+    """Returns the functions of a file by their first line."""
+    return {line: _describe(name, node) for line, name, node in functions_in(path)}
+
+
+def functions_in(path: str) -> Iterator[tuple[int, str, ast.FunctionDef]]:
+    """Yields each function of a file with its first line, which may be a decorator's, and name."""
     try:
         tree = ast.parse(Path(path).read_bytes())
     except OSError:
-        return {}
-    found = {}
+        return
     for parent in ast.walk(tree):
         prefix = f"{parent.name}." if isinstance(parent, ast.ClassDef) else ""
         for node in ast.iter_child_nodes(parent):
             if isinstance(node, ast.FunctionDef):
                 line = node.decorator_list[0].lineno if node.decorator_list else node.lineno
-                found[line] = _describe(prefix + node.name, node)
-    return found
+                yield line, prefix + node.name, node
 
 
 def _describe(name: str, function: ast.FunctionDef) -> Definition:

@@ -1,0 +1,89 @@
+"""Recognizes the loop with which the vision and audio towers of transformers attend.
+
+Without FlashAttention, such a module cuts Q, K and V at `cu_seqlens`, calls the attention function
+on each piece, and concatenates the results. The library has copied a few forms of that loop to
+dozens of models, whose other code differs. So only the loop's source is compared.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+from types import FunctionType
+from typing import NamedTuple
+
+from seqsync.torch._models.transformers import sources
+
+BOUNDS = "cu_seqlens"
+
+
+class Loop(NamedTuple):
+    """Describes one form of the loop."""
+
+    model: str  # that has it
+    keeps_weights: bool  # of attention, which the module then returns
+
+
+_LOOPS = (
+    Loop("qwen2_vl", keeps_weights=False),
+    Loop("hunyuan_vl", keeps_weights=False),
+    Loop("cosmos3_edge", keeps_weights=False),
+    Loop("video_llama_3", keeps_weights=True),
+    Loop("lfm3_vl", keeps_weights=True),
+    Loop("radio", keeps_weights=True),
+)
+_FIRST_STATEMENT = f"lengths = {BOUNDS}[1:] - {BOUNDS}[:-1]"
+_FLASH_TESTS = (
+    "is_flash_attention_requested(self.config)",
+    "self.config._attn_implementation == 'flash_attention_2'",
+    "'flash' in self.config._attn_implementation",
+)
+
+
+def loop_of(forward: object) -> Loop | None:
+    """Returns the loop of a forward method, if it has a known one and no other use for `BOUNDS`."""
+    function = sources.undecorated(forward)
+    if not isinstance(function, FunctionType) or BOUNDS not in function.__code__.co_varnames:
+        return None
+    if not sources.home(function).startswith("transformers.models."):
+        return None
+    return _loop_at(function.__code__.co_filename, function.__code__.co_firstlineno)
+
+
+@functools.lru_cache(128)
+def _loop_at(path: str, line: int) -> Loop | None:
+    if text := _loops_in(path).get(line):
+        for loop in _LOOPS:
+            if text in _loops_in(sources.path_of(loop.model)).values():
+                return loop
+    return None
+
+
+@functools.lru_cache(32)
+def _loops_in(path: str) -> dict[int, str]:
+    """Returns the text of each loop in a file, by the first line of its function."""
+    found = {}
+    for line, _, function in sources.functions_in(path):
+        for node in ast.walk(function):
+            if isinstance(node, ast.If) and _is_choice_of_loop(node):
+                if _uses_of_windows(node) == _uses_of_windows(function):
+                    found[line] = "\n".join(map(ast.dump, node.orelse))
+    return found
+
+
+def _is_choice_of_loop(node: ast.If) -> bool:
+    """Returns whether `node` chooses between FlashAttention and a loop over `BOUNDS`."""
+    if not node.orelse or ast.unparse(node.test) not in _FLASH_TESTS:
+        return False
+    return ast.unparse(node.orelse[0]) == _FIRST_STATEMENT
+
+
+def _uses_of_windows(tree: ast.AST) -> int:
+    """Counts the uses of the variables that show the windows, except for tests against None."""
+    uses = 0
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Name):
+            uses += node.id in (BOUNDS, "lengths", "splits", "attn_outputs", "outputs")
+        elif isinstance(node, ast.Compare):
+            uses -= ast.unparse(node) in (f"{BOUNDS} is None", f"{BOUNDS} is not None")
+    return uses
