@@ -34,6 +34,7 @@ IMPORTS = {
     "torch._models.separate.plan": "torch._plan torch._transport.group torch._transport.job",
     "torch._models.transformers.own_function": "torch._plan torch._core torch._kernels "
     "torch._sharded",
+    "torch._models.transformers.padding": "_option_variables torch._core torch._sharded",
     "torch._models.model_state": "torch._core torch._transport.group torch._transport.parts",
     "torch._models.parallelize": "integrations.accelerate integrations.trainer torch._plan "
     "torch._core",
@@ -76,6 +77,7 @@ FOREIGN = {
     "torch._sharded.offloading.marks": "_consume_mark _current_manager",
     "torch._sharded.interop.xformers": "_bias _subtensor",
     "torch._models.transformers.own_function": "_attn_implementation",
+    "torch._models.transformers.windows": "_attn_implementation",
     "torch._models.transformers.generation": "_is_stateful _get_stopping_criteria",
     "torch._samples.attention_kernels": "_diffusers_flash_attn_3 _flash_attn_forward",
     "torch._transport.job": "_fields",

@@ -208,8 +208,8 @@ def _after_read() -> Treatment:
 def _suggest_variable(
     call: SplitCall, history: _History, model: nn.Module, inputs: Inputs, share: float
 ) -> None:
-    """Says once how to skip a large `share` of padding, unless that would have no effect."""
-    if share < _MUCH_PADDING or history.has_had_much_padding:
+    """Says once how to skip a large `share` of padding in training, if that would work."""
+    if share < _MUCH_PADDING or history.has_had_much_padding or not torch.is_grad_enabled():
         return
     history.has_had_much_padding = True
     is_first_rank = call.group.transport.first_rank + call.group.rank == 0
