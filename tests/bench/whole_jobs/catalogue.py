@@ -6,7 +6,7 @@ from typing import NamedTuple
 class Recipe(NamedTuple):
     module: str  # in recipes/
     unit: str  # of a length
-    length: int
+    length: int  # at which it runs
     layers: int  # of the real model
     depths: tuple[int, int] = (2, 3)  # the layers that run
     arguments: tuple[str, ...] = ()
@@ -14,13 +14,13 @@ class Recipe(NamedTuple):
 
 
 RECIPES = {
-    "sft": Recipe("sft", "tokens", 32768, 36),
-    "dpo": Recipe("dpo", "tokens", 16384, 36),
-    "fsdp2": Recipe("fsdp2", "tokens", 32768, 36, shards_weights=True),
-    "zero3": Recipe("zero3", "tokens", 32768, 36, shards_weights=True),
-    "qwen3-vl": Recipe("qwen_vl", "frames", 128, 36, (3, 4)),
-    "qwen2.5-vl": Recipe("qwen_vl", "frames", 128, 28, arguments=("--version=2.5",)),
-    "wan": Recipe("wan", "frames", 81, 40),
-    "hunyuan": Recipe("hunyuan", "frames", 129, 60, (3, 6)),
+    "sft": Recipe("sft", "tokens", 65536, 36),
+    "dpo": Recipe("dpo", "tokens", 32768, 36),
+    "fsdp2": Recipe("fsdp2", "tokens", 131072, 36, shards_weights=True),
+    "zero3": Recipe("zero3", "tokens", 131072, 36, shards_weights=True),
+    "qwen3-vl": Recipe("qwen_vl", "frames", 384, 36, (3, 4)),
+    "qwen2.5-vl": Recipe("qwen_vl", "frames", 256, 28, arguments=("--version=2.5",)),
+    "wan": Recipe("wan", "latent frames", 16, 40),
+    "hunyuan": Recipe("hunyuan", "latent frames", 32, 60, (3, 6)),
     "speech": Recipe("speech", "seconds", 1200, 24),
 }

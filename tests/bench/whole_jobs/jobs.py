@@ -9,14 +9,28 @@ from pathlib import Path
 from typing import NamedTuple
 
 import mock_gpu
-from dry_run import operations, ranks, timeline
+from dry_run import ranks, timeline
 from suite.gpu_ranks import run_on_gpus
 from turns.support import set_variable
 
 from whole_jobs import stand_ins
 from whole_jobs.catalogue import RECIPES
-from whole_jobs.observer import LAST_STEP, STEP_BEFORE, Observer, Phase
+from whole_jobs.observer import Observer, Phase
 from whole_jobs.recipes import common
+
+MEMORY_MIB = 1 << 20  # of a GPU: so much that every peak shows
+LONGEST_INDEX = 400_000  # more than a run has tokens or patches, but less than large checksums have
+# The libraries import these late, which would take each rank longer than its steps.
+LATE_IMPORTS = (
+    "deepspeed.module_inject.auto_ep_layer",
+    "deepspeed.runtime.zero.muon.muon_optimizer",
+    "seqsync.integrations.turns.session",
+    "seqsync.integrations.turns.trainer",
+    "seqsync.integrations.turns.wrappers",
+    "transformers.models.qwen3.modeling_qwen3",
+    "transformers.models.qwen3_vl.modeling_qwen3_vl",
+    "transformers.models.qwen2_5_vl.modeling_qwen2_5_vl",
+)
 
 
 class Job(NamedTuple):
@@ -38,9 +52,13 @@ class Result(NamedTuple):
     reported_share: float | None  # the largest that `explain` gives on a rank
 
     @property
+    def last_step(self):
+        return self.phases[max(name for name in self.phases if name.startswith("step"))]
+
+    @property
     def activations(self):
         """The last step's peak above the memory that is held between steps."""
-        return self.phases[LAST_STEP].peak - self.phases[STEP_BEFORE].left
+        return self.last_step.peak - self.last_step.left
 
 
 def run(job, gpus=run_on_gpus, logs=None, finds_holders=False):
@@ -49,9 +67,9 @@ def run(job, gpus=run_on_gpus, logs=None, finds_holders=False):
     log = logs and Path(logs, "-".join(str(job).replace(",", "").split()) + ".log").resolve()
     with tempfile.TemporaryDirectory() as folder:
         arguments = job, module, folder, log, finds_holders
-        by_rank = gpus(_rank, *arguments, workers=job.gpus, env=_variables(job), imports=[module])
+        imports = module, *LATE_IMPORTS
+        by_rank = gpus(_rank, *arguments, workers=job.gpus, env=_variables(job), imports=imports)
     phases, steps, shares = zip(*by_rank, strict=True)
-    steps = operations.with_median_host(list(map(operations.without_plans, steps)))
     return Result(
         {name: max((x[name] for x in phases), key=lambda x: x.peak) for name in phases[0]},
         max(rank.seconds for rank in timeline.replay(steps)),
@@ -64,7 +82,7 @@ def _variables(job):
         port = probe.getsockname()[1]
     return {
         **ranks.SETTINGS,
-        **mock_gpu.settings(memory_mib=1 << 20),
+        **mock_gpu.settings(memory_mib=MEMORY_MIB, longest_index=LONGEST_INDEX),
         "LOCAL_WORLD_SIZE": str(job.gpus),
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(port),
@@ -87,4 +105,5 @@ def _rank(job, module, folder, log, finds_holders):
         set_variable(job.gpus)
     sys.argv = [module, f"--length={job.length}", f"--layers={job.layers}", *recipe.arguments]
     importlib.import_module(module).main()
+    observer.close()
     return observer.phases, observer.operations, observer.reported_share

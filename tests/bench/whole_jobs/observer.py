@@ -5,14 +5,11 @@ from typing import NamedTuple
 
 import mock_gpu
 import torch
-from dry_run import host, operations
+from dry_run import costs, operations
 
 import seqsync.torch
 from whole_jobs.holders import Holders
 from whole_jobs.recipes import common
-
-LAST_STEP = f"step {common.STEPS}"
-STEP_BEFORE = f"step {common.STEPS - 1}"
 
 
 class Phase(NamedTuple):
@@ -30,7 +27,6 @@ class Observer(common.Log):
         self.reported_share = None
         self._is_split = is_split
         self._holders = Holders() if finds_holders else None
-        self._host_factor = host.Reference().factor()
         self._tracing = contextlib.ExitStack()
         self._trace = None
         self._model = None
@@ -50,10 +46,27 @@ class Observer(common.Log):
         )
         self._collectives = collectives
         torch.cuda.reset_peak_memory_stats()
-        if name == STEP_BEFORE:
-            self._trace = self._tracing.enter_context(mock_gpu.tracing())
-        elif name == LAST_STEP:
-            self._tracing.close()
-            self.operations = operations.of_trace(self._trace.launches, self._host_factor)
-            if self._is_split:
-                self.reported_share = seqsync.torch.explain(self._model).activation_share
+        if name.startswith("step"):
+            self._end_step()
+
+    def close(self):
+        self._tracing.close()
+
+    def _end_step(self):
+        self._tracing.close()
+        if self._trace:
+            self.operations = _priced(self._trace.launches)
+        if self._is_split:
+            self.reported_share = seqsync.torch.explain(self._model).activation_share
+        self._trace = self._tracing.enter_context(mock_gpu.tracing())
+
+
+def _priced(launches):
+    """Returns the operations of a step, with one rate for attention and one time for each launch.
+
+    Scaling to all layers would multiply the noise of measured CPU times. And seqsync takes cuDNN
+    only once its plans pay for themselves, which a few steps of a few layers may not reach.
+    """
+    step = operations.without_plans(operations.of_trace(launches, host_factor=0))
+    step = operations.with_kernel(step, "cudnn")
+    return [each._replace(host_seconds=costs.LAUNCH_SECONDS) for each in step]

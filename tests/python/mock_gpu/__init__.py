@@ -35,8 +35,8 @@ COUNTERS = {
     "findings": "faults that the mock has reported",
 }
 SETTINGS = (
-    "capability memory_mib multiprocessors without_values node link network lag noise".split()
-)
+    "capability memory_mib multiprocessors without_values longest_index node link network lag noise"
+).split()
 
 attention_calls = None  # during `tracing`, attention.py appends the `Work` of each
 

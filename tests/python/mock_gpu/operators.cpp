@@ -23,6 +23,8 @@ using c10::DispatchKey;
 using c10::IValue;
 using torch::jit::Stack;
 
+constexpr size_t SMALL_BYTES = 1 << 20; // up to which a tensor of any type has values
+
 // Patterns of operator names.
 
 // These launch nothing themselves.
@@ -173,7 +175,11 @@ void flip_last_bits(const Tensor &x)
 // Token IDs, masks and indices steer a step, so they keep their values for longer.
 bool is_large(const Tensor &x)
 {
-    return x.nbytes() > (x.is_floating_point() ? 1 << 20 : 64 << 20);
+    if (x.nbytes() <= SMALL_BYTES)
+        return false;
+    if (x.scalar_type() == at::kLong && x.dim() == 1)
+        return (double)x.numel() > mock::setting("LONGEST_INDEX", 8 << 20);
+    return x.is_floating_point() || x.nbytes() > 64 << 20;
 }
 
 // Returns a copy that keeps 10 bits of each mantissa.
@@ -359,7 +365,7 @@ class Launch
                 continue;
             if (!x.is_non_overlapping_and_dense())
                 continue;
-            if (is_large(x))
+            if (x.nbytes() > SMALL_BYTES)
                 mock::clear(mock::on_host(start_of(x)), span_of(x));
             else
                 memset(mock::on_host(start_of(x)), 0, span_of(x));

@@ -7,6 +7,7 @@ import os
 import torch
 
 STEPS = 2  # the first one creates the optimizer's state
+SHARDED_STEPS = 3  # with sharded weights, the second still differs from later ones
 
 
 class Log:

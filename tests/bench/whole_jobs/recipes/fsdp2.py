@@ -28,7 +28,7 @@ def main():
     common.log.watch(model)
     common.log.end_phase("load")
 
-    for step in range(common.STEPS):
+    for step in range(common.SHARDED_STEPS):
         loss_of_next_batch(model, options.length).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()

@@ -1,4 +1,7 @@
-"""A LoRA on HunyuanVideo, with cached latents and a padded prompt. The length is in frames."""
+"""A LoRA on HunyuanVideo, with cached latents and a padded prompt.
+
+The length is in latent frames.
+"""
 
 import torch
 import torch.nn.functional as F

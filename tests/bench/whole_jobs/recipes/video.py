@@ -11,7 +11,7 @@ HEIGHT, WIDTH = 720, 1280
 
 def cached_latents(frames):
     with common.on_gpu():
-        return torch.randn(1, 16, frames // 4 + 1, HEIGHT // 8, WIDTH // 8)
+        return torch.randn(1, 16, frames, HEIGHT // 8, WIDTH // 8)
 
 
 def train(model, loss_of_next_batch):

@@ -1,4 +1,4 @@
-"""A LoRA on Wan 2.1 14B, with its VAE and UMT5-XXL on the GPU. The length is in frames.
+"""A LoRA on Wan 2.1 14B, with its VAE and UMT5-XXL on the GPU. The length is in latent frames.
 
 Each rank encodes one clip and its prompt, and uses them in all steps.
 """
@@ -25,7 +25,7 @@ def main():
     @functools.cache
     def encoded():
         with common.on_gpu():
-            clip = torch.randn(1, 3, options.length // 4 * 4 + 1, video.HEIGHT, video.WIDTH)
+            clip = torch.randn(1, 3, 4 * options.length - 3, video.HEIGHT, video.WIDTH)
             prompt = torch.randint(1000, (1, 512))
         with torch.no_grad():
             latents = vae.encode(clip).latent_dist.sample()

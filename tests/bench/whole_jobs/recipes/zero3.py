@@ -27,10 +27,11 @@ def documents(count, tokens):
 
 def main():
     options = common.start(__doc__)
+    steps = dict.fromkeys(("max_steps", "eval_steps"), common.SHARDED_STEPS)
     trainer = Trainer(
         language.qwen(options.layers),
-        TrainingArguments(deepspeed=DEEPSPEED, **language.TRAINING),
-        train_dataset=documents(common.ranks() * common.STEPS, options.length),
+        TrainingArguments(deepspeed=DEEPSPEED, **language.TRAINING | steps),
+        train_dataset=documents(common.ranks() * common.SHARDED_STEPS, options.length),
         eval_dataset=documents(common.ranks(), options.length),
         callbacks=[language.Phases()],
     )

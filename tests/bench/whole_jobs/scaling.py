@@ -1,0 +1,97 @@
+"""Extends runs with few layers to the real depth, and to the length that fills a GPU.
+
+The peak of each phase is taken to be linear in the depth and in the length. `--check` tests that.
+"""
+
+import functools
+import math
+from typing import NamedTuple
+
+from whole_jobs.catalogue import RECIPES
+from whole_jobs.jobs import Job
+
+GPU_MIB = 81559 - 800  # an H100, less a CUDA context, which the mock lacks
+USABLE_BYTES = 0.95 * GPU_MIB * 2**20  # the rest is for NCCL and the allocator's gaps
+
+
+class Line(NamedTuple):
+    """A phase's peak in bytes, as a function of the length."""
+
+    fixed: float
+    slope: float
+
+    def longest(self):
+        if self.fixed > USABLE_BYTES:
+            return 0
+        return (USABLE_BYTES - self.fixed) / self.slope if self.slope > 0 else math.inf
+
+
+class Figures(NamedTuple):
+    """A job at the real depth. All but the peaks are of its last step."""
+
+    peaks: dict[str, float]
+    activations: float
+    collectives: float
+    seconds: float
+
+
+class Scaling:
+    """The figures of one recipe. It calls `run(job)` once for each job that they need."""
+
+    def __init__(self, name, run):
+        self.name = name
+        self.recipe = RECIPES[name]
+        self._run = functools.cache(run)
+
+    def results(self, gpus, is_split, length=None):
+        """Returns the runs at both depths."""
+        if not (is_split or self.recipe.shards_weights):
+            gpus = min(gpus, 2)  # more replicas change nothing on a GPU
+        job = functools.partial(Job, self.name, gpus, is_split, length or self.recipe.length)
+        return [self._run(job(layers)) for layers in self.recipe.depths]
+
+    def figures(self, gpus, is_split, length=None):
+        low, high = self.results(gpus, is_split, length)
+        few, more = self.recipe.depths
+
+        def deep(at_few, at_more):
+            return at_more + max(at_more - at_few, 0) * (self.recipe.layers - more) / (more - few)
+
+        return Figures(
+            {name: deep(x.peak, high.phases[name].peak) for name, x in low.phases.items()},
+            deep(low.activations, high.activations),
+            deep(low.last_step.collectives, high.last_step.collectives),
+            deep(low.seconds, high.seconds),
+        )
+
+    def longest(self, gpus, is_split):
+        """Returns the longest sample that fits in all phases, and the phase that limits it."""
+        lines = self.lines(gpus, is_split)
+        phase = min(lines, key=lambda name: lines[name].longest())
+        return lines[phase].longest(), phase
+
+    def lines(self, gpus, is_split):
+        if is_split and gpus > 2:
+            return self._lines_from_one_length(gpus)
+        length = self.recipe.length
+        shorter = self.figures(gpus, is_split, length // 2).peaks
+        lines = {}
+        for name, peak in self.figures(gpus, is_split).peaks.items():
+            slope = (peak - shorter[name]) / (length - length // 2)
+            lines[name] = Line(peak - slope * length, slope)
+        return lines
+
+    def _lines_from_one_length(self, gpus):
+        """Takes seqsync's fixed bytes from 2 GPUs, since a run costs the square of its GPUs.
+
+        A short shard may hide below a fixed peak. So no slope is less than an even split of that
+        on 2 GPUs.
+        """
+        plain = self.lines(gpus, False)
+        plain_on_2, split_on_2 = self.lines(2, False), self.lines(2, True)
+        lines = {}
+        for name, peak in self.figures(gpus, True).peaks.items():
+            fixed = plain[name].fixed + split_on_2[name].fixed - plain_on_2[name].fixed
+            slope = (peak - fixed) / self.recipe.length
+            lines[name] = Line(fixed, max(slope, split_on_2[name].slope * 2 / gpus))
+        return lines
