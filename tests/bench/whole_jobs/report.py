@@ -8,7 +8,7 @@ from whole_jobs.scaling import USABLE_BYTES
 GIB = 2**30
 LENGTH_GOALS = {2: 1.8, 8: 6.5}  # times the plain run's, by GPUs
 SHARE_POINTS = 10  # by which seqsync's report may differ from the allocator
-PEAK_RATIO = 1.02  # of a phase that splitting cannot lower, such as saving
+EXCESS_GIB = 0.1  # for seqsync's buffers, in a phase that splitting cannot lower
 SCALING_PERCENT = 5
 # The figures of the rows that miss their goals. tests/bench/README.md has the causes.
 REACHED = {}
@@ -17,11 +17,13 @@ METHOD = f"""\
 No GPU has run these jobs. They ran on mock GPUs at their real widths, without values.
   depth    Each job ran with two small numbers of layers, and is extrapolated to the real one.
   longest  The length at which the highest peak is {USABLE_BYTES / GIB:.1f} GiB, extrapolated from
-           two lengths. Split jobs on 4 and 8 GPUs ran at one, and take their fixed bytes from 2.
+           two lengths.
+  split    On 4 and 8 GPUs it ran at one size. Its fixed bytes, and what each further layer adds,
+           follow from the runs on 2 GPUs.
   plain    With unsharded weights, the plain job on 2 GPUs stands for those on 4 and 8.
   step     An estimate with the rates of dry-run, all attention at cuDNN's. It leaves out
            seqsync's Python, cuDNN's plans and TRL's two Triton kernels.
-  shares   They are those of the deeper run, and not extrapolated."""
+  shares   They are those of the run with fewer layers, and not extrapolated."""
 
 
 def print_run(job, result):
@@ -41,8 +43,8 @@ def _row(name, value, unit, goal=None, is_minimum=False):
 
 def rows_of_runs(label, plain, split):
     """Compares two runs of the same size."""
-    ratio = max(split.phases[name].peak / phase.peak for name, phase in plain.phases.items())
-    yield _row(f"{label}: peak over plain, worst phase", ratio, "ratio", PEAK_RATIO)
+    excess = max(split.phases[name].peak - phase.peak for name, phase in plain.phases.items())
+    yield _row(f"{label}: peak above plain, worst phase", excess / GIB, "GiB", EXCESS_GIB)
     share = 100 * split.activations / plain.activations
     reported = float("nan") if split.reported_share is None else 100 * split.reported_share
     yield _row(f"{label}: share of activations, allocator", share, "%")
@@ -58,7 +60,7 @@ def length_row(scaling, gpus):
 
 def judged_rows(scaling, gpus):
     yield length_row(scaling, gpus)
-    plain, split = (scaling.results(gpus, is_split)[-1] for is_split in (False, True))
+    plain, split = (scaling.result(gpus, is_split) for is_split in (False, True))
     yield from rows_of_runs(f"{scaling.name} on {gpus}", plain, split)
 
 

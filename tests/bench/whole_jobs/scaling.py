@@ -1,6 +1,7 @@
 """Extends runs with few layers to the real depth, and to the length that fills a GPU.
 
 The peak of each phase is taken to be linear in the depth and in the length. `--check` tests that.
+A split job costs the square of its GPUs, so it runs at only one size on more than 2.
 """
 
 import functools
@@ -27,10 +28,9 @@ class Line(NamedTuple):
 
 
 class Figures(NamedTuple):
-    """A job at the real depth. All but the peaks are of its last step."""
+    """The peak of each phase, and the collectives and the time of the last step."""
 
     peaks: dict[str, float]
-    activations: float
     collectives: float
     seconds: float
 
@@ -43,26 +43,49 @@ class Scaling:
         self.recipe = RECIPES[name]
         self._run = functools.cache(run)
 
-    def results(self, gpus, is_split, length=None):
-        """Returns the runs at both depths."""
+    def result(self, gpus, is_split, length=None, layers=None):
+        """Returns a run, by default at the recipe's length and its smaller depth."""
         if not (is_split or self.recipe.shards_weights):
             gpus = min(gpus, 2)  # more replicas change nothing on a GPU
-        job = functools.partial(Job, self.name, gpus, is_split, length or self.recipe.length)
-        return [self._run(job(layers)) for layers in self.recipe.depths]
+        size = length or self.recipe.length, layers or self.recipe.depths[0]
+        return self._run(Job(self.name, gpus, is_split, *size))
 
     def figures(self, gpus, is_split, length=None):
-        low, high = self.results(gpus, is_split, length)
-        few, more = self.recipe.depths
+        """Returns the figures at the real depth."""
+        result = self.result(gpus, is_split, length)
+        if is_split and gpus > 2:
+            layer = self._layer_from_2_gpus(gpus)
+        else:
+            layer = self._layer(gpus, is_split, length)
+        missing = self.recipe.layers - self.recipe.depths[0]
+        return Figures(
+            {name: x.peak + missing * layer.peaks[name] for name, x in result.phases.items()},
+            result.last_step.collectives + missing * layer.collectives,
+            result.seconds + missing * layer.seconds,
+        )
 
-        def deep(at_few, at_more):
-            return at_more + max(at_more - at_few, 0) * (self.recipe.layers - more) / (more - few)
+    def _layer(self, gpus, is_split, length=None):
+        """Returns what one layer adds."""
+        few, more = self.recipe.depths
+        low, high = (self.result(gpus, is_split, length, layers) for layers in (few, more))
+
+        def added(before, after):
+            return max(after - before, 0) / (more - few)
 
         return Figures(
-            {name: deep(x.peak, high.phases[name].peak) for name, x in low.phases.items()},
-            deep(low.activations, high.activations),
-            deep(low.last_step.collectives, high.last_step.collectives),
-            deep(low.seconds, high.seconds),
+            {name: added(x.peak, high.phases[name].peak) for name, x in low.phases.items()},
+            added(low.last_step.collectives, high.last_step.collectives),
+            added(low.seconds, high.seconds),
         )
+
+    def _layer_from_2_gpus(self, gpus):
+        """Divides the bytes that 2 GPUs halve among `gpus`. A layer's other bytes stay whole."""
+        plain_on_2, split_on_2 = self._layer(2, False), self._layer(2, True)
+        peaks = {}
+        for name, plain in self._layer(gpus, False).peaks.items():
+            halved = 2 * (plain_on_2.peaks[name] - split_on_2.peaks[name])
+            peaks[name] = max(plain - halved + halved / gpus, plain / gpus)
+        return Figures(peaks, split_on_2.collectives * gpus / 2, split_on_2.seconds)
 
     def longest(self, gpus, is_split):
         """Returns the longest sample that fits in all phases, and the phase that limits it."""
@@ -82,7 +105,7 @@ class Scaling:
         return lines
 
     def _lines_from_one_length(self, gpus):
-        """Takes seqsync's fixed bytes from 2 GPUs, since a run costs the square of its GPUs.
+        """Takes seqsync's fixed bytes from 2 GPUs.
 
         A short shard may hide below a fixed peak. So no slope is less than an even split of that
         on 2 GPUs.
