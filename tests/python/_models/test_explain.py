@@ -22,28 +22,35 @@ counts_activations = pytest.mark.skipif(
 )
 
 
-def saved_bytes(model, step):
+def saved_bytes(model, step, with_output=True):
     storages = {}
 
     def keep(x):
         storages[x.untyped_storage().data_ptr()] = x.untyped_storage()
         return x.detach()
 
+    def run(*args, **kwargs):
+        """A whole output counts too."""
+        output = model(*args, **kwargs)
+        if type(output) is torch.Tensor:
+            keep(output)
+        return output
+
     with torch.autograd.graph.saved_tensors_hooks(keep, lambda x: x):
-        step(model).backward()
+        step(run if with_output else model).backward()
     for weight in model.parameters():
         storages.pop(weight.data_ptr(), None)
     return sum(storage.nbytes() for storage in storages.values())
 
 
-def check_share(model, step, cause=None):
+def check_share(model, step, cause=None, with_output=True):
     model, reference = pair(model)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         for _ in range(2):
             step(model).backward()
     claimed = explain(model).activation_share
-    measured = saved_bytes(model, step) / saved_bytes(reference, step)
+    measured = saved_bytes(model, step, with_output) / saved_bytes(reference, step, with_output)
     print(f"claimed {claimed:.3f}, measured {measured:.3f}")
     assert measured - 0.02 <= claimed <= measured + 0.1
     said = [str(x.message) for x in caught if x.category is SeqsyncWarning]
@@ -80,13 +87,13 @@ class Attention(nn.Linear):
 
 
 def check_estimate(model, step):
-    """Returns the measured share, which `explain` must hit within 10 points."""
+    """`explain` must hit the measured share within 10 points. Returns it without the output."""
     model, reference = pair(model)
     step(model).backward()
     claimed = explain(model).activation_share
     measured = saved_bytes(model, step) / saved_bytes(reference, step)
     assert abs(claimed - measured) <= 0.1, (claimed, measured)
-    return measured
+    return saved_bytes(model, step, False) / saved_bytes(reference, step, False)
 
 
 def masks_and_dropout():
@@ -153,7 +160,7 @@ def badly_split():
         return hidden.mean()
 
     blocks = [nn.Sequential(nn.LayerNorm(64), nn.Linear(64, 64)) for _ in range(3)]
-    check_share(nn.Sequential(*blocks), block_by_block, "whole inputs")
+    check_share(nn.Sequential(*blocks), block_by_block, "whole inputs", with_output=False)
 
 
 @counts_activations
@@ -205,11 +212,13 @@ def kept_attention():
             report = explain(model)
             assert ("keep_attention=True" in str(report)) == keeps
             shares.append(report.activation_share)
-        # A rank keeps all of `x`, and half of the checkpoint's input. The option adds its half of
-        # the output, and one float for each of the 4 heads of its 128 tokens.
-        random_state = torch.get_rng_state().nbytes if reentrant else 0
-        kept = 1.5 * x.nbytes + random_state
-        assert shares[1] / shares[0] == pytest.approx(1 + (x.nbytes / 2 + 128 * 4 * 4) / kept)
+        # The option adds a rank's half of the output, and one float for each of the 4 heads of its
+        # 128 tokens. One process has `x`, the checkpoint's input and the output, and an estimated
+        # two thirds of the recomputed Q, K, V and output. A random state is scaled like a shard.
+        random_state = world_size() * torch.get_rng_state().nbytes if reentrant else 0
+        one_process = (3 + 2 / 3 * 4) * x.nbytes + random_state
+        added = pytest.approx((x.nbytes / 2 + 128 * 4 * 4) / one_process, rel=1e-3)
+        assert shares[1] - shares[0] == added == report.kept_attention_share
 
 
 @pytest.mark.thorough

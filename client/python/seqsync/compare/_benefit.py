@@ -66,6 +66,6 @@ def _cause(plain: RankRecord, split: RankRecord) -> str:
     return (
         f"It is reached {split.peak_phase}. When the backward pass begins, the split run holds "
         f"{size_text(split.forward_bytes)} and the plain run {size_text(plain.forward_bytes)}. "
-        "What a model returns is gathered, the code outside its call is not split, and seqsync has "
+        "A model's main output is whole, the code outside its call is not split, and seqsync has "
         "buffers of its own" + (f"; {whole} of the batches ran whole" if whole else "")
     )

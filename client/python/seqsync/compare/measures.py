@@ -115,8 +115,12 @@ def step_seconds(run: CommandRun) -> float | None:
 
 
 def models_of(run: CommandRun) -> list[SplitModel]:
-    """Returns the models of the rank whose group has split the most batches."""
+    """Returns the models of the rank whose group has split the most batches.
+
+    Of that group, it takes the rank that keeps the most activations.
+    """
     lists = [record.models for record in run.ranks.values()]
+    lists.sort(key=lambda models: -sum(x.activation_share or 0 for x in models))
     return max(lists, key=lambda models: sum(x.split_batches for x in models), default=[])
 
 

@@ -35,16 +35,18 @@ from seqsync.torch._models.report import (
     WholeOperator,
     format_size,
 )
-from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
+from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
-from seqsync.torch._sharded.reporting.activations import Measurement, Totals
+from seqsync.torch._sharded.reporting.activations import Measurement
 from seqsync.torch._sharded.reporting.flops import imbalance
+from seqsync.torch._sharded.reporting.footprint import Footprint, LossMemory, Totals
 from seqsync.torch._sharded.reporting.observer import RULE_REMEDY
 from seqsync.torch._sharded.tensor import Sharded, entries
 
 _MEASURED_CALLS = 1024  # of one step, which never ends if the script runs no backward pass
 _COUNTS_KEPT = 256
 _LOST_SHARE = 0.4  # of the memory that splitting could save; losing more draws a warning
+_LARGE_BYTES = 256 << 20  # of activations; fewer draw no warning for outputs, losses and estimates
 _NOTHING_KEPT = "the measured step kept none for a backward pass"
 _OTHER_WHOLE_CODE = (
     "compiled layers or marked modules",
@@ -66,7 +68,11 @@ class StepRecord:
         self._ranks = 1
         self._step = 1  # counts training steps
         self._measured_step = 0
-        self._activations: Totals | None = None  # of that step
+        self._activations: Footprint | None = None  # of that step
+        self._of_latest_turn: Footprint | None = None
+        self._of_own_turns: Footprint | None = None  # in the latest measured step that had one
+        self._awaits_loss = False  # of those turns
+        self._has_turns = False
         self._why_uncounted = _NOTHING_KEPT
         self._probes = IdleProbes()
         self._counts: dict[Hashable, Counts] = {}  # of unsplit calls, the oldest first
@@ -95,8 +101,17 @@ class StepRecord:
 
     @property
     def _is_measured_step(self) -> bool:
-        """Measuring slows the host down, so only training steps 1, 2, 4, 8 and so on do it."""
-        return self._step.bit_count() == 1
+        """Measuring slows the host down, so only training steps 1, 2, 4, 8 and so on do it.
+
+        Each turn counts as a step. Those of the first call are all measured, with the one that is
+        repeated, so that each rank sees its own.
+        """
+        return self._step.bit_count() == 1 or (self._has_turns and self._step <= self._ranks + 1)
+
+    @property
+    def _footprint(self) -> Footprint | None:
+        """A rank needs the most memory in its own turn, where it also has outputs and a loss."""
+        return self._of_own_turns or self._activations
 
     def end(self, _grad: Tensor | None = None) -> None:
         """Ends the step, and warns if it has saved little. It also serves as a tensor's hook."""
@@ -117,27 +132,32 @@ class StepRecord:
 
     def _lost_memory(self) -> str | None:
         """Returns a warning if this rank keeps far more activations than its share."""
-        totals = self._activations
-        if totals is None or not (cause := self._memory_cause()):
+        footprint = self._footprint
+        if footprint is None or not (cause := self._memory_cause()):
             return None
         return (
-            f"saves little memory: this rank of {self._ranks} keeps about {totals.share:.0%} of "
-            f"the activations of one process; {cause}"
+            f"saves little memory: this rank of {self._ranks} keeps about {footprint.share:.0%} "
+            f"of the activations of one process; {cause}"
         )
 
     def _memory_cause(self) -> str | None:
         """The script has asked for kept attention, so that does not count as a loss."""
-        totals = self._activations
-        if totals is None or totals.in_one_process < NOTABLE_BYTES or self._ranks == 1:
+        footprint = self._footprint
+        if footprint is None or not self._saves_little(totals := footprint.peak()):
             return None
-        share = totals.kept / totals.in_one_process
-        best = 1 / self._ranks
-        if share - best < _LOST_SHARE * (1 - best):
-            return None
-        if totals.unsplit.total() < _LOST_SHARE * totals.kept:  # the plan gave it more tokens
+        if totals.kept < _LARGE_BYTES and not self._saves_little(footprint.saved):
             return None
         ((cause, nbytes),) = totals.unsplit.most_common(1)
         return f"the largest cause is {format_size(nbytes)} for {cause.name}; {cause.remedy}"
+
+    def _saves_little(self, totals: Totals) -> bool:
+        if totals.in_one_process < NOTABLE_BYTES or self._ranks == 1:
+            return False
+        best = 1 / self._ranks
+        if totals.kept / totals.in_one_process - best < _LOST_SHARE * (1 - best):
+            return False
+        # Otherwise the plan has given this rank more tokens.
+        return totals.unsplit.total() >= _LOST_SHARE * totals.kept
 
     def _lost_time(self) -> str | None:
         """Returns a warning if all ranks have run a kernel on large gathered operands."""
@@ -157,11 +177,13 @@ class StepRecord:
 
     def measurement(self, module: nn.Module) -> Measurement | None:
         """Returns a measurement for the activations of a call, if this step is measured."""
+        self._of_latest_turn = None
+        self._has_turns |= running.turn is not None
         if not self._is_measured_step or not torch.is_grad_enabled() or compat.in_backward():
             return None
         if self._measured_step != self._step:
             self._measured_step = self._step
-            self._activations = Totals()
+            self._activations = Footprint(step=self._step)
             self._why_uncounted = _NOTHING_KEPT
         if reason := self._why_unmeasurable(module):
             self._give_up(reason)
@@ -178,7 +200,7 @@ class StepRecord:
 
     def _give_up(self, reason: str) -> None:
         """Leaves the measured step without a figure for its activations."""
-        self._activations = None
+        self._activations = self._of_own_turns = None
         self._why_uncounted = f"{reason} (training step {self._measured_step})"
 
     @contextlib.contextmanager
@@ -198,19 +220,40 @@ class StepRecord:
         """Notes whether the GPU has work left, in the training steps that look at that."""
         self._probes.add(self._step, device)
 
-    def add_activations(self, measurement: Measurement, outputs: Iterable[Tensor]) -> None:
-        """Adds a call's activations. If they cannot be counted, the step has no figure."""
+    def add_activations(
+        self, measurement: Measurement, outputs: Iterable[Tensor]
+    ) -> Footprint | None:
+        """Adds and returns a call's activations. If they are hidden, the step has no figure."""
         plain: list[Tensor] = []
         for x in outputs:
             if type(x) is Sharded:
                 plain.extend(entries(x))
             else:
                 plain.append(x)
-        totals = measurement.finish(plain)
-        if totals is None:
+        footprint = measurement.finish(plain)
+        if footprint is None:
             self._give_up("hooks on saved tensors, such as those of save_on_cpu, hide them")
         elif self._activations:
-            self._activations.add(totals)
+            self._activations.add(footprint)
+            self._of_latest_turn = footprint if running.turn and running.turn.is_split else None
+        return footprint
+
+    def take_as_own(self) -> Footprint | None:
+        """Notes that the latest call had this rank's batch. Returns the sum, if it was measured."""
+        turn, self._of_latest_turn = self._of_latest_turn, None
+        if turn is None:
+            self._awaits_loss &= not torch.is_grad_enabled()
+            return None
+        if self._of_own_turns is None or not self._awaits_loss:
+            self._of_own_turns = Footprint(step=self._step)
+        self._awaits_loss = True
+        self._of_own_turns.add(turn)
+        return self._of_own_turns
+
+    def end_own(self) -> Footprint | None:
+        """Returns that sum once, for the script's backward pass to add its loss."""
+        awaits_loss, self._awaits_loss = self._awaits_loss, False
+        return self._of_own_turns if awaits_loss else None
 
     def add_batches(self, split: int, whole: int) -> None:
         self._batches = Batches(self._batches.split + split, self._batches.whole + whole)
@@ -281,16 +324,17 @@ class StepRecord:
         return report
 
     def _add_activation_figures(self, report: Report) -> None:
-        totals = self._activations
+        footprint = self._footprint
         if not self._trains:
             report.why_no_activation_share = "the step's calls ran without gradients"
-        elif totals is None or not totals.in_one_process:
+        elif footprint is None or not (whole := footprint.peak().in_one_process):
             report.why_no_activation_share = self._why_uncounted
         else:
-            report.activation_share = totals.share
-            report.kept_attention_share = totals.kept_attention / totals.in_one_process
+            report.activation_share = footprint.share
+            report.kept_attention_share = footprint.kept_attention / whole
             report.memory_cause = self._memory_cause() or ""
-            report.measured_step = self._measured_step
+            report.measured_step = footprint.step
+            report.lacks_own_turn = self._has_turns and self._of_own_turns is None
 
     def _other_layers(self, model: nn.Module) -> list[str]:
         """Returns the layers outside the step's calls, since calls of one layer go unseen."""
@@ -314,6 +358,7 @@ class RecordedCall(SplitCall):
 
     def __init__(self, context: Context, record: StepRecord) -> None:
         super().__init__(context)
+        self.losses: Sequence[LossMemory] = ()  # of its deferred logits, if it was measured
         self._record = record
         self._may_train = torch.is_grad_enabled()
 
@@ -324,4 +369,6 @@ class RecordedCall(SplitCall):
     def enter_backward(self) -> None:
         super().enter_backward()
         if compat.in_backward():
+            for loss in () if self.deferred_head else self.losses:  # each rank has computed a shard
+                loss.computed = max(loss.computed, loss.elements / self.group.size)
             self._record.end()

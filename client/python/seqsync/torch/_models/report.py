@@ -84,6 +84,7 @@ class Report(_Figures):
     whole_operators: Sequence[WholeOperator] = ()
     imbalance: Imbalance | None = None
     measured_step: int = 0
+    lacks_own_turn: bool = False  # `activation_share` is that for another rank's batch
     gathered_afterwards: int = 0
     batches: Batches = Batches()
 
@@ -128,6 +129,10 @@ class Report(_Figures):
             f"this rank keeps about {self.activation_share:.0%} of the activations of one process "
             f"for the backward pass (training step {self.measured_step})",
         ]
+        if self.lacks_own_turn:
+            lines.append(
+                "  the rank that has loaded this batch also keeps its outputs and its loss"
+            )
         if self.kept_attention_share:
             lines.append(
                 f"  {100 * self.kept_attention_share:.0f} points of that are the outputs of "

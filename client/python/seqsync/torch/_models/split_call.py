@@ -27,7 +27,7 @@ from seqsync.torch._sharded.interop.entry import entered, wrap_whole
 from seqsync.torch._sharded.interop.plain import watching_plain_tensors
 from seqsync.torch._sharded.kernels import python_functions
 from seqsync.torch._sharded.reporting.activations import Measurement
-from seqsync.torch._sharded.reporting.observer import observing
+from seqsync.torch._sharded.reporting.observer import observing, record_outputs
 from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, local_template, scale_of
 
@@ -68,7 +68,9 @@ def run(
             result = yield from _forward(call, family, module, batch, positional)
         call.end(_loss_of(result))
         small_bytes = 0 if in_block else _small_bytes(call, tensors)
+        returned = tensors_of(result) if measurement else {}
         result = outputs.complete(call, result, batch.inputs, batch.hints.samples, small_bytes)
+        record_outputs(returned.values())
         outputs.unwrap_state(module)
         agreement.end_call(call, module)
 
@@ -76,9 +78,11 @@ def run(
     adapter.is_frozen &= not trains
     record.add_split(module, call)
     if measurement:
+        measurement.deferred_head = call.deferred_head
         if in_block and compat.in_checkpoint():  # which keeps the inputs
             _keep_inputs(measurement, tensors)
-        record.add_activations(measurement, tensors_of(result).values())
+        if footprint := record.add_activations(measurement, tensors_of(result).values()):
+            call.losses = footprint.losses
     if not in_block or has_long_input(batch.inputs):  # a block also splits a timestep's embedding
         _warn_if_barely_split(adapter, call, tensors, trains)
     return result

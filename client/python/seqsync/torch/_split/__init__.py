@@ -12,7 +12,7 @@ so the rest of the script runs once, as it does without the variable (the *plain
     state/      gives a turn the attributes, variables and weights of its owner
     outputs/    gives the owner the results of its turn
     backward/   joins the turns to the script's backward pass, and to DDP, FSDP2 and ZeRO
-    memory/     explains an out-of-memory error
+    memory/     says what holds the memory, for an out-of-memory error and for `explain`
 
 `seqsync/integrations/turns` hands the script's models to this folder. It lies outside, because
 Python loads it at its start, also in launchers that never import PyTorch.

@@ -16,7 +16,7 @@ import copy
 import functools
 import inspect
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -34,7 +34,7 @@ from seqsync.torch._sharded.lone_reads import reads
 from seqsync.torch._sharded.offloading import marks
 from seqsync.torch._sharded.operators import tensors_in
 from seqsync.torch._sharded.placement import Axes, Placement
-from seqsync.torch._sharded.reporting.activations import measuring
+from seqsync.torch._sharded.reporting.activations import Measurement, measuring
 from seqsync.torch._sharded.semantics import foreign, views
 from seqsync.torch._sharded.tensor import (
     Sharded,
@@ -106,6 +106,12 @@ def agree_on_layouts(tensors: Sequence[Sharded]) -> None:
             x.call.reads.agree(x.shared_id, [x])
 
 
+@contextlib.contextmanager
+def _measured(measurement: Measurement, kept: KeptAttention) -> Iterator[None]:
+    with kept.first_run(), measurement.checkpointed():
+        yield
+
+
 class _Resumed:
     """A function that a checkpoint calls later, as a part of the call that is running now."""
 
@@ -141,12 +147,17 @@ class _Resumed:
                 measurement.keep(local)
         return saved
 
+    def first_run(self) -> contextlib.AbstractContextManager[None]:
+        """Surrounds the first run, for which a non-reentrant checkpoint calls the function."""
+        measurement = measuring.current
+        return _measured(measurement, self._kept) if measurement else self._kept.first_run()
+
     def _restore(self, saved: Sequence[object]) -> list[Any]:
         return rewrap(saved, self._specs)
 
     @functools.partial(compat.uncompiled, recursive=False)
     def __call__(self, *args: object, **kwargs: object) -> object:
-        with self._kept.recomputation() if self.has_run else self._kept.first_run():
+        with self._kept.recomputation() if self.has_run else self.first_run():
             try:
                 return self._run(*args, **kwargs)
             finally:
@@ -185,7 +196,6 @@ class Recomputed(_Resumed):
 
     def __init__(self, function: Callable[..., object]) -> None:
         super().__init__(function)
-        self.first_run = self._kept.first_run  # the checkpoint calls the function itself then
         self._first_views = views.now()
         self._first_positions: list[int] = []  # of each argument, which may be passed twice
         self._opaque: list[str | None] = []  # why no stretch can use it

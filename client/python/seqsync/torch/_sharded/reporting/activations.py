@@ -1,15 +1,17 @@
 """Counts what a call keeps for its backward pass, and estimates what one process would keep.
 
 It reads the finished autograd graph. Hooks on saved tensors would displace those of the script,
-and turn off autograd's version checks.
+and turn off autograd's version checks. Any other tensor of the call counts if it is still alive at
+its end, whether an output, an attribute or an object that a checkpoint keeps refers to it.
 """
 
 from __future__ import annotations
 
 import bisect
+import contextlib
 import dataclasses
+import itertools
 import threading
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -21,38 +23,18 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from seqsync.torch._core.attention import kept
 from seqsync.torch._core.averaging import owners
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded.reporting.footprint import Cause, Footprint, LossMemory, Totals
 
-
-class Cause(NamedTuple):
-    name: str
-    remedy: str
-
+# Of the bytes that a checkpointed layer creates, about this share exists at the peak of its
+# backward pass. It is that of a decoder layer with a gated MLP.
+_RECOMPUTED_SHARE = 2 / 3
+_HEAD_COPIES = 3  # in float32, that a trained head needs for its gradient
 
 WHOLE = Cause(
     "whole inputs and code that runs on plain tensors",
     "inputs stay whole, which matters less with more layers; for other code, run all layers inside "
     "one call of the parallelized module's forward, or parallelize the module that calls them",
 )
-
-
-@dataclasses.dataclass
-class Totals:
-    """Bytes of activations. `unsplit` has those that are whole, or that one process lacks."""
-
-    kept: float = 0
-    kept_attention: float = 0  # in addition, for `keep_attention=True`
-    in_one_process: float = 0
-    unsplit: Counter[Cause] = dataclasses.field(default_factory=Counter)
-
-    @property
-    def share(self) -> float:
-        return (self.kept + self.kept_attention) / self.in_one_process
-
-    def add(self, other: Totals) -> None:
-        self.kept += other.kept
-        self.kept_attention += other.kept_attention
-        self.in_one_process += other.in_one_process
-        self.unsplit.update(other.unsplit)
 
 
 @dataclasses.dataclass
@@ -85,11 +67,16 @@ class Measurement:
 
     def __init__(self, model: nn.Module) -> None:
         self.in_operator = False
+        self.has_results = False  # new tensors are those of an operator, and not inputs of the call
+        self.deferred_head: tuple[int, int] | None = None  # of the call, at its end
         self._start = compat.next_node_number()
         self._attention_before = kept.extra_bytes()
         self._spans: list[Span] = []
         self._values: dict[StorageWeakRef, Value] = {}
         self._kept: dict[StorageWeakRef, tuple[int, Span]] = {}
+        self._created: dict[StorageWeakRef, int] = {}  # by the call, with their bytes
+        self._layer = Totals()
+        self._losses: dict[torch.Size, LossMemory] = {}  # by the shape of the head
         self._weights = {storage_of(x) for x in (*model.parameters(), *model.buffers())}
         self._weight_shapes = {tuple(sorted(shape)) for shape, _ in owners.shaped_weights(model)}
 
@@ -102,12 +89,49 @@ class Measurement:
             self._weights.add(storage)
         if storage is None or storage in self._weights:
             return Value(0, cause)
-        value = self._values.setdefault(storage, Value(x.untyped_storage().nbytes() * scale, cause))
-        for copy in filter(None, map(storage_of, copies)):
-            if copy not in self._values:
-                self._values[copy] = value
+        if storage not in self._values:
+            nbytes = x.untyped_storage().nbytes()
+            self._values[storage] = Value(nbytes * scale, cause)
+            if scale > 1 or self.has_results:
+                self._created[storage] = nbytes
+        value = self._values[storage]
+        for copy in copies:
+            if (copied := storage_of(copy)) and copied not in self._values:
+                self._values[copied] = value
+                self._created[copied] = copy.untyped_storage().nbytes()
                 value.cause = cause
         return value
+
+    def discard(self, x: Tensor) -> None:
+        """Notes that `x` is freed when the call returns, unless autograd has saved it."""
+        if storage := storage_of(x):
+            self._created.pop(storage, None)
+
+    def record_logits(self, elements: int, weights: Sequence[Tensor]) -> None:
+        """Notes that a linear layer has deferred its result, and has copied its `weights`."""
+        self._weights.update(map(storage_of, weights))
+        weight = weights[0]
+        copies = _HEAD_COPIES if weight.requires_grad else 1
+        head_bytes = weight.nbytes + copies * weight.numel() * torch.float32.itemsize
+        loss = self._losses.setdefault(weight.shape, LossMemory(len(weight), head_bytes))
+        loss.elements += elements
+        loss.largest = max(loss.largest, elements)
+
+    @contextlib.contextmanager
+    def checkpointed(self) -> Iterator[None]:
+        """Surrounds code whose activations the backward pass will compute again."""
+        start = len(self._created)
+        yield
+        layer = Totals()
+        seen = set()
+        for storage, nbytes in itertools.islice(self._created.items(), start, None):
+            value = self._values[storage]
+            whole = 0 if id(value) in seen else value.nbytes
+            seen.add(id(value))
+            layer.count(
+                int(nbytes * _RECOMPUTED_SHARE), int(whole * _RECOMPUTED_SHARE), value.cause
+            )
+        self._layer = self._layer.followed_by(layer)
 
     def record_empty(self, shard: Tensor, nbytes: int, cause: Cause) -> Value:
         """One process has `nbytes` in place of this empty `shard`."""
@@ -133,7 +157,7 @@ class Measurement:
         if storage in self._values or tuple(sorted(x.shape)) not in self._weight_shapes:
             self._kept.setdefault(storage, (x.untyped_storage().nbytes(), span or Span(0)))
 
-    def finish(self, outputs: Iterable[Tensor]) -> Totals | None:
+    def finish(self, outputs: Iterable[Tensor]) -> Footprint | None:
         """Counts what the graph of `outputs` keeps. Returns None if that cannot be read."""
         self.end_span()
         ends = [span.end for span in self._spans]
@@ -150,19 +174,25 @@ class Measurement:
             saved += [x for x in attributes if isinstance(x, Tensor)]
             for x in saved:
                 self.keep(x, span)
-        return self._totals(further)
+        footprint = Footprint(self._totals(further), layer=self._layer)
+        footprint.kept_attention = kept.extra_bytes() - self._attention_before
+        footprint.counted = {*self._kept, *filter(None, self._weights)}
+        footprint.losses = [x for shape, x in self._losses.items() if shape == self.deferred_head]
+        for storage, nbytes in self._created.items():
+            if not storage.expired() and storage not in footprint.counted:
+                value = self._values[storage]
+                footprint.other.count(nbytes, value.count(value.nbytes), value.cause)
+                footprint.counted.add(storage)
+        return footprint
 
     def _totals(self, further: list[Value]) -> Totals:
-        totals = Totals(kept_attention=kept.extra_bytes() - self._attention_before)
+        totals = Totals()
         # Known values come first, so that a rule's copy of one does not count it again.
         for storage in sorted(self._kept, key=lambda storage: storage not in self._values):
             nbytes, span = self._kept[storage]
             value = self._values.get(storage)
             whole = value.count(value.nbytes) if value else _count_internal(nbytes, span)
-            totals.kept += nbytes
-            totals.in_one_process += whole
-            if whole <= nbytes:
-                totals.unsplit[value.cause if value else span.cause] += nbytes
+            totals.count(nbytes, whole, value.cause if value else span.cause)
         totals.in_one_process += sum(value.count(value.nbytes) for value in further)
         return totals
 

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
 from torch import Tensor
 
+from seqsync._patches import patched
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import dispatch
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._sharded.operators import is_builtin, tensors_in
 from seqsync.torch._sharded.placement import REPLICATED
 from seqsync.torch._sharded.reporting import attention_memory
-from seqsync.torch._sharded.reporting.activations import WHOLE, Cause, Measurement, Value, measuring
-from seqsync.torch._sharded.tensor import Sharded, is_split, scale_of
+from seqsync.torch._sharded.reporting.activations import WHOLE, Measurement, Value, measuring
+from seqsync.torch._sharded.reporting.footprint import OUTPUTS, Cause
+from seqsync.torch._sharded.tensor import Sharded, entries, is_split, scale_of
 
 T = TypeVar("T")
 _Further = Callable[[Measurement], Sequence[Value]]  # see `Span.further`
@@ -96,14 +98,26 @@ def _end_operator(
         cause = Cause(f"{name} at {source_line()}", RULE_REMEDY)
     else:
         cause = WHOLE
-    for x in (*operands, *results):
-        _record(measurement, x, cause)
+    with patched(measurement, "has_results", True):
+        for x in (*operands, *results):
+            _record(measurement, x, cause)
+    if name == "linear" and split is not None and split.head and entries(split):
+        measurement.record_logits(split.numel(), split.head.weights)
     if split is None:
         measurement.end_span(1, cause)
     elif name == "dropout":  # one process keeps a mask too, beside the operand
         measurement.end_span(scale_of(split), cause)
     else:
         measurement.end_span(scale_of(split), cause, values, further)
+
+
+def record_outputs(outputs: Iterable[Tensor]) -> None:
+    """Records the whole copies that the call has gathered, which replace its `outputs`."""
+    if measurement := measuring.current:
+        for x in filter(is_split, outputs):
+            if REPLICATED in (x.cached_layouts or ()):
+                _record(measurement, x, OUTPUTS)
+                measurement.discard(x.local)
 
 
 def _record(measurement: Measurement, x: Tensor, cause: Cause) -> Value:

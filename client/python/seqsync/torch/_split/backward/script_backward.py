@@ -25,7 +25,7 @@ from seqsync.torch._split.backward import gradients, weight_hooks
 from seqsync.torch._split.backward.reducers import DdpReducer
 from seqsync.torch._split.calls import watched
 from seqsync.torch._split.calls.watched import WatchedModel
-from seqsync.torch._split.memory import holders, note
+from seqsync.torch._split.memory import holders, note, owner
 from seqsync.torch._split.turns import holding, signals
 from seqsync.torch._split.turns.relay import CallInTurns, Wish
 
@@ -109,6 +109,8 @@ def _run_for_script(
     leaves = gradients.leaves_of(nodes)
     calls = [call for node in nodes if (call := getattr(node, "call_in_turns", None))]
     models = _models_of_pass(calls, nodes, leaves)
+    for model in {call.model for call in calls}:
+        owner.count_graph(model, nodes, leaves.values())
     del nodes
     due = [x for x in models if x.reducer.is_due]
     wish = Wish(kwargs["accumulate_grad"], None, creates_graph, retains_graph, set(), {})

@@ -1,5 +1,6 @@
-"""Explains an out-of-memory error under SEQSYNC_SPLIT.
+"""Says what holds the memory under SEQSYNC_SPLIT, for an error and for `explain`.
 
 note.py      says whether the failed code was split, and names the next remedy
 holders.py   counts the weights, gradients and optimizer states on the device
+owner.py     counts the activations outside a turn
 """

@@ -43,19 +43,26 @@ def count(device: torch.device) -> Counter[str]:
     return +sizes
 
 
+def weights() -> list[Tensor]:
+    return [p for module in _all_modules() for p in module.parameters()]
+
+
+def _all_modules() -> list[nn.Module]:
+    return [*(model.module for model in watched.models()), *_modules]
+
+
 def _holders() -> Iterator[tuple[str, Iterable[object]]]:
-    modules = [*(model.module for model in watched.models()), *_modules]
-    for module in modules:
+    for module in _all_modules():
         yield f"weights of {type(module).__name__}", (*module.parameters(), *module.buffers())
-    weights = [p for module in modules for p in module.parameters()]
+    leaves = weights()
     for optimizer in list(_optimizers):
         # ZeRO steps its own copies of the weights.
         stepped = [p for group in optimizer.param_groups for p in group["params"]]
         yield "optimizer state", (*stepped, *compat.tree_leaves(list(optimizer.state.values())))
-        weights += stepped
+        leaves += stepped
     # `p.grad` would count as a use of the gradients by the script (state/weight_access.py).
     grad: Any = Tensor.grad
-    yield "gradients", [grad.__get__(p) for p in weights if p.is_leaf]
+    yield "gradients", [grad.__get__(p) for p in leaves if p.is_leaf]
 
 
 @torch.no_grad()

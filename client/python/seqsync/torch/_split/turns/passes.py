@@ -34,6 +34,7 @@ from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._split.backward import gradients, local_gradients, weight_hooks
 from seqsync.torch._split.backward.gradients import Grads, Outputs
 from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.memory.owner import count_outputs
 from seqsync.torch._split.outputs.caches import UnaskedCache
 from seqsync.torch._split.outputs.delivery import Deliveries
 from seqsync.torch._split.outputs.inner_outputs import GradientTap
@@ -267,6 +268,8 @@ class Passes:
             return []
         tensors = results.large.hand_over(tensors, self._model.run.has_full_graphs)
         self.large = results.large
+        if self.is_own:
+            count_outputs(self._model, tensors)
         return [x.detach().requires_grad_(x.requires_grad) for x in tensors if self.is_own]
 
     def settle(self) -> None:

@@ -1,0 +1,98 @@
+"""Adds up the activations of a step at their peak, for this rank and for one process.
+
+Some exist from the forward pass until the backward pass. The others come one after the other, so
+only the larger of them counts: first the logits of the loss, then one recomputed layer at a time.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from typing import NamedTuple
+
+from torch.multiprocessing.reductions import StorageWeakRef
+
+_FLOAT32 = 4
+
+
+class Cause(NamedTuple):
+    name: str
+    remedy: str
+
+
+OUTPUTS = Cause(
+    "outputs, which the script gets whole", "compute the loss inside the model's forward method"
+)
+_WHOLE_LOGITS = Cause("logits that the loss needs at once", "see docs/guide/long-sequences.md")
+
+
+@dataclasses.dataclass
+class Totals:
+    """Bytes of activations. `unsplit` has those that are whole, or that one process lacks."""
+
+    kept: float = 0
+    in_one_process: float = 0
+    unsplit: Counter[Cause] = dataclasses.field(default_factory=Counter)
+
+    def count(self, nbytes: int, in_one_process: float, cause: Cause) -> None:
+        self.kept += nbytes
+        self.in_one_process += in_one_process
+        if in_one_process <= nbytes:
+            self.unsplit[cause] += nbytes
+
+    def __add__(self, other: Totals) -> Totals:
+        in_one_process = self.in_one_process + other.in_one_process
+        return Totals(self.kept + other.kept, in_one_process, self.unsplit + other.unsplit)
+
+    def followed_by(self, other: Totals) -> Totals:
+        """Returns the peak if these activations are freed before the `other` ones exist."""
+        larger = other if other.kept > self.kept else self
+        return Totals(larger.kept, max(self.in_one_process, other.in_one_process), larger.unsplit)
+
+
+@dataclasses.dataclass
+class LossMemory:
+    """Describes the deferred logits of one head. One process would compute them."""
+
+    classes: int
+    head_bytes: int  # that a rank needs to compute the loss in blocks
+    elements: int = 0
+    largest: int = 0  # of the chunks on which the model has run the head
+    computed: float = 0  # the elements that this rank has had to compute after all
+
+    def totals(self) -> Totals:
+        """Assumes a cross-entropy in float32, which keeps a result and has two gradients."""
+        whole = _FLOAT32 * (self.elements + 2 * self.largest)
+        share = min(self.computed / self.elements, 1)
+        unsplit = Counter({_WHOLE_LOGITS: whole} if share > 1 / 2 else {})
+        return Totals(max(share * whole, min(self.head_bytes, whole)), whole, unsplit)
+
+
+@dataclasses.dataclass
+class Footprint:
+    """Holds the activations of one call, or of all calls of a step."""
+
+    saved: Totals = dataclasses.field(default_factory=Totals)  # by autograd and checkpoints
+    other: Totals = dataclasses.field(default_factory=Totals)  # outputs, attributes and the loss
+    layer: Totals = dataclasses.field(default_factory=Totals)  # the largest that is recomputed
+    losses: list[LossMemory] = dataclasses.field(default_factory=list)
+    kept_attention: float = 0  # in addition, for `keep_attention=True`
+    counted: set[StorageWeakRef] = dataclasses.field(default_factory=set)
+    step: int = 0
+
+    def add(self, call: Footprint) -> None:
+        self.saved += call.saved
+        self.other += call.other
+        self.layer = self.layer.followed_by(call.layer)
+        self.losses += call.losses
+        self.kept_attention += call.kept_attention
+        self.counted |= call.counted
+
+    def peak(self) -> Totals:
+        losses = sum((x.totals() for x in self.losses), Totals())
+        return self.saved + self.other + losses.followed_by(self.layer)
+
+    @property
+    def share(self) -> float:
+        peak = self.peak()
+        return (peak.kept + self.kept_attention) / peak.in_one_process

@@ -1,0 +1,51 @@
+"""Counts the activations that only the owner of a turn has: whole outputs and its loss."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from torch import Tensor
+from torch.autograd.graph import Node
+
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded.reporting.activations import storage_of
+from seqsync.torch._sharded.reporting.footprint import OUTPUTS, Cause, Footprint
+from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.memory import holders
+
+_SCRIPT = Cause(
+    "code outside the split calls, such as the loss", "move it into the model's forward method"
+)
+
+
+def count_outputs(model: WatchedModel, tensors: Sequence[Tensor]) -> None:
+    """Follows this rank's own forward pass. The bytes of one process came with the shards."""
+    if footprint := model.adapter and model.adapter.record.take_as_own():
+        for _, nbytes in _uncounted(footprint, tensors):
+            footprint.other.count(nbytes, 0, OUTPUTS)
+
+
+def count_graph(model: WatchedModel, nodes: Iterable[Node], leaves: Iterable[Tensor]) -> None:
+    """Precedes the script's backward pass through `nodes`, which one process has too."""
+    footprint = model.adapter and model.adapter.record.end_own()
+    if not footprint:
+        return
+    # Autocast and FSDP make copies of weights, which may be saved transposed.
+    weights = {tuple(sorted(x.shape)) for x in (*leaves, *holders.weights())}
+    saved = (x for node in nodes for x in compat.saved_by(node) or ())
+    for x, nbytes in _uncounted(footprint, saved):
+        if tuple(sorted(x.shape)) in weights:
+            continue
+        if loss := next((each for each in footprint.losses if each.classes in x.shape), None):
+            loss.computed += nbytes / x.itemsize
+        else:
+            footprint.other.count(nbytes, nbytes, _SCRIPT)
+
+
+def _uncounted(footprint: Footprint, tensors: Iterable[Tensor]) -> Iterator[tuple[Tensor, int]]:
+    """Yields each tensor that has new memory, and the size of that. Lazy tensors have none."""
+    for x in tensors:
+        storage = storage_of(x)
+        if storage and storage not in footprint.counted:
+            footprint.counted.add(storage)
+            yield x, x.untyped_storage().nbytes()
