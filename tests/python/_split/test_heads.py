@@ -2,16 +2,22 @@
 
 import functools
 import os
+from unittest import mock
 
+import peft
 import pytest
 import torch
+import transformers
+from tiny_models import tiny
 from torch import nn
 from torch.nn import functional as F
+from turns import test_trainer
 from turns.support import launch as launch
 from turns.support import with_deepspeed as with_deepspeed
 from versions import needs
 
 from _split.support import WIDTH, Net, compare
+from seqsync.torch._sharded.logits.head import Head
 from seqsync.torch._split.outputs.logits.tensor import is_deferred
 from seqsync.torch._split.outputs.logits.terms import heads_of
 
@@ -49,7 +55,7 @@ class Chunks(Net):
 
 class JoinedChunks(Chunks):
     def logits(self, hidden):
-        return [torch.cat(super().logits(hidden), 1)]
+        return [torch.cat([x / 2 for x in super().logits(hidden)], 1)]
 
 
 class WriteBetweenChunks(Chunks):
@@ -172,9 +178,50 @@ def test_ddp(launch):
 
 @needs("torch", "2.6", "FSDP2 on CPUs")
 def test_sharded_weights(launch, with_deepspeed):
-    launch(compare, 2, cases("FSDP2", USUAL) + cases("ZeRO-3", USUAL))
+    launch(compare, 2, cases("FSDP2", USUAL) + cases("FSDP1", [Chunks]) + cases("ZeRO-3", USUAL))
 
 
 def test_short_batches_beside_long_ones(launch):
     models = [*USUAL, Lora, Shifted]
     launch(compare, 2, cases("DDP", models, has_short_batches=True))
+
+
+def musicgen(job):
+    def make():
+        sizes = {"hidden_size": WIDTH, "ffn_dim": WIDTH, "num_attention_heads": 2}
+        config = transformers.MusicgenDecoderConfig(num_hidden_layers=2, dropout=0.0, **sizes)
+        return transformers.MusicgenForCausalLM(config)
+
+    def step(x, _):
+        labels = (x[..., :8] * 1000).long().reshape(2, -1, 4) % 2048
+        output = model(input_ids=labels.mT.flatten(0, 1), labels=labels)
+        assert is_deferred(output.logits) == ("SEQSYNC_SPLIT" in os.environ)
+        return output.loss + loss_of(output.logits)
+
+    model = job.wrap(make, find_unused_parameters=True)
+    job.train(model, step, steps=2)
+
+
+def test_musicgen(launch):
+    launch(compare, 2, [("DDP", musicgen)])
+
+
+def lora_of_peft(folder):
+    """Trainer skips the padding, and the model computes its loss."""
+    config = peft.LoraConfig(target_modules=["q_proj", "lm_head"], init_lora_weights=False)
+    model = peft.get_peft_model(tiny(vocab_size=CLASSES, tie_word_embeddings=False), config)
+    options = {"max_steps": 2, "per_device_train_batch_size": 3, "remove_unused_columns": False}
+    arguments = transformers.TrainingArguments(folder, **test_trainer.SGD | options)
+    trainer = transformers.Trainer(model, arguments, test_trainer.padded, test_trainer.samples())
+    compute = Head.compute
+
+    def only_narrow(head):
+        assert len(head.weights[0]) < CLASSES
+        return compute(head)
+
+    with mock.patch.object(Head, "compute", only_narrow):
+        return {"LoRA": test_trainer.trained(trainer)}
+
+
+def test_a_lora_of_peft_on_padded_batches(launch, tmp_path):
+    launch(test_trainer.compare, lora_of_peft, tmp_path)

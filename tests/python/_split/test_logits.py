@@ -156,6 +156,9 @@ IN_BLOCKS = {
     "temperature without gradient": under(torch.inference_mode, lambda x: loss_of((x * 1).div_(2))),
     "stack": lambda x: torch.stack([x, other_logits(x), x * 2], 2)[:, 1:].logsumexp(-1),
     "cat": lambda x: loss_of(torch.cat([x[:, 4:], x[:, :0], other_logits(x)[:, :4]], -2)),
+    "cat with a plain chunk": lambda x: loss_of(
+        torch.cat([TEACHER[:, :2] * x.mean(), x[:, 2:]], 1)
+    ),
     "codebooks": lambda x: x.unflatten(-1, (2, 5)).transpose(1, 2).logsumexp(-1),
     "queries": lambda x: torch.tensor(
         [*x.shape, *x.stride(), x.dim(), x.numel(), len(x), x.element_size(), x.is_contiguous()]

@@ -151,8 +151,8 @@ def _cat(op: Op, chunks: Sequence[Sharded]) -> Any:
     """Joins the chunks of one head."""
     axis = _row_axis(op.get(1, "dim", 0), chunks[0].ndim)
     heads = [head_of(x) for x in chunks]
-    kinds = {(x.formula, *map(id, x.weights)) for x in heads}
-    if axis is None or len(kinds) > 1:
+    first, *others = [(x.formula, *map(id, x.weights)) for x in heads]
+    if axis is None or any(each != first for each in others):
         return NotImplemented
     hidden = torch.cat([x.hidden for x in heads], axis)
     return _result(chunks, hidden, heads[0].weights, heads[0].formula)

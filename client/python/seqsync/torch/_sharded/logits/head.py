@@ -174,7 +174,8 @@ def _is_worth_deferring(op: Op, x: Tensor, weight: Tensor) -> bool:
         return False
     rows = math.prod(x.shape[:-1])
     copies = _shared_copies(op.call, weight)
-    if copies and copies.add_rows(weight, rows) * _LOSS_COPIES >= width:
+    is_chunk = copies is not None and max(rows, width) < op.call.first_tokens
+    if copies and is_chunk and copies.add_rows(weight, rows) * _LOSS_COPIES >= width:
         return rows * classes * x.itemsize > SMALL_BYTES
     shards = 1 if running.turn else op.call.group.size  # a turn's owner gets all logits
     return rows >= width * shards and rows * classes * x.itemsize > SMALL_BYTES
@@ -326,12 +327,20 @@ def _keeps_classes(x: Sharded, index: object) -> bool:
     return type(items[-1]) is slice and items[-1] == slice(None)
 
 
+class _Step(NamedTuple):
+    """Holds an operator and its further arguments. Unlike closures, equal ones compare equal."""
+
+    func: Transform
+    rest: Sequence[object]
+    kwargs: dict[str, object]
+
+    def __call__(self, first: Tensor) -> Tensor:
+        return self.func(first, *self.rest, **self.kwargs)
+
+
 def _as_function(op: Op) -> Transform:
     """Returns `op` as a function of its first argument, which it does not keep alive."""
-    func = op.func
-    rest = op.args[1:]
-    kwargs = op.kwargs
-    return lambda first: func(first, *rest, **kwargs)
+    return _Step(op.func, op.args[1:], op.kwargs)
 
 
 def _result(op: Op, x: Sharded, head: Head) -> Tensor:

@@ -22,6 +22,7 @@ from seqsync.torch._split.outputs.logits.terms import (
     Selection,
     Term,
     TermOperand,
+    heads_of,
     row_shape,
 )
 
@@ -84,24 +85,40 @@ def _write(name: str, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]
 
 def _joined(operator: Any, tensors: Sequence[Any], dim: int = 0) -> Any:
     """Runs `cat` or `stack` along another axis than the classes, which must be last."""
-    if not (may_defer() and all(map(is_deferred, tensors))):
+    deferred = list(filter(is_deferred, tensors))
+    if not (deferred and may_defer()):
         return NotImplemented
-    x = tensors[0]
-    kinds = {(y.term.axis + 1, y.ndim, y.dtype, y.device) for y in tensors}
-    if kinds != {(x.ndim, x.ndim, x.dtype, x.device)}:
+    x = deferred[0]
+    if not all(_can_join(y, x) for y in tensors):
         return NotImplemented
     try:
-        geometry = operator([y.geometry for y in tensors], dim)
+        geometry = operator(list(map(_geometry, tensors)), dim)
     except (RuntimeError, IndexError):  # the run on the values raises PyTorch's usual error
         return NotImplemented
     dim %= geometry.ndim
-    if dim == geometry.ndim - 1 or max(y.term.depth for y in tensors) > _MAX_DEPTH:
+    # A validation may collect the logits of its batches, each with its own copy of the head.
+    weights = (head.operands[1].read() for head in heads_of(y.term for y in deferred))
+    kept_bytes = sum({weight.data_ptr(): weight.nbytes for weight in weights}.values())
+    if dim == geometry.ndim - 1 or kept_bytes > geometry.nbytes:
         return NotImplemented
+    parents = [
+        y.term if is_deferred(y) else Plain(TermOperand(y, copy=True), y.shape, x.term.axis)
+        for y in tensors
+    ]
     counts = [y.shape[:-1].numel() for y in tensors]
     ranges = torch.arange(sum(counts), device=x.device).split(counts)
     numbers = [own.view(y.shape[:-1]) for own, y in zip(ranges, tensors, strict=True)]
-    rows = Concatenation([y.term for y in tensors], counts)
+    rows = Concatenation(parents, counts)
     return x.of(Selection(rows, operator(numbers, dim), geometry.ndim - 1), geometry, x.device)
+
+
+def _can_join(y: Any, x: TermTensor) -> bool:
+    """Returns whether `y` can stand beside `x`. Some chunks of a head may be plain."""
+    if (y.ndim, y.dtype, y.device) != (x.ndim, x.dtype, x.device):
+        return False
+    if is_deferred(y):
+        return bool(y.term.axis == y.ndim - 1 and y.term.depth <= _MAX_DEPTH)
+    return fits(y, x) and y.numel() <= x.numel()
 
 
 def _by_axis(
