@@ -308,6 +308,11 @@ def peaks_with_maps(folder):
         for _ in range(2):
             torch.cuda.reset_peak_memory_stats()
             model(torch.zeros(1, 4096, WIDTH, device="cuda"))[0].mean().backward()
+        left = torch.cuda.memory_allocated()
+        with torch.no_grad():
+            model(torch.zeros(1, 4096, WIDTH, device="cuda"))
+        if os.environ.get("SEQSYNC_SPLIT"):
+            assert max(left, torch.cuda.memory_allocated()) < 2 * model.module.blocks[0].map.nbytes
         return torch.cuda.max_memory_allocated()
 
     plain = peak()

@@ -291,9 +291,13 @@ class SavedState:
                 start = self._snapshot.contents_in(view, path)
                 contents.apply(end, {name: start.get(name, Key.ABSENT)})
 
+    def to_keep(self, end: View) -> View:
+        """Returns what `keep` needs. The containers would keep the shards of the pass alive."""
+        return {path: end[path] for path in self._snapshot.opaque if path in end}
+
     def keep(self, end: View) -> None:
         """Gives the script's tensors and generators their values at the `end` of its own pass."""
-        self._snapshot.load({path: end[path] for path in self._snapshot.opaque if path in end})
+        self._snapshot.load(end)
         self._on_host = {}
         self.weights.begin(excluded=self._snapshot.opaque)
 

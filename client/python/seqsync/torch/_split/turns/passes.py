@@ -239,7 +239,8 @@ class Passes:
 
         self._end_log(log, results)
         self._keep_graph(results, leaves, end)
-        return ForwardResult(results, self._hand_over(results), end, random_states)
+        kept = request.state.to_keep(end)
+        return ForwardResult(results, self._hand_over(results), kept, random_states)
 
     def _end_log(self, log: OperandLog, results: Results) -> None:
         request = self._request
@@ -370,6 +371,14 @@ class Passes:
                 graph.outputs.loss(graph.outputs.zeros()).backward()
         if is_checked:
             self.check()
+            del graph
+            self.free_shards()
+
+    def free_shards(self) -> None:
+        """Frees the outputs that no rank has any longer. Each keeps its shard for a lone read."""
+        assert self._model.adapter
+        if self.is_split:
+            self._model.adapter.reads.before_collective()
 
     # The backward pass
 
@@ -400,6 +409,7 @@ class Passes:
             self.forward(self._request.surroundings.for_repeat().run)
         graph, self._graph = self._graph, None
         assert graph
+        self.free_shards()
         request = self._request
         device = request.stream_device
         own = only, random_states, torch.get_default_dtype(), request.inner_outputs.retained()

@@ -528,6 +528,7 @@ class CallInTurns:
         if turn.is_own:
             self._input_grads = input_grads
             self._own_streams = random_states
+        turn.free_shards()
         heap.trim(self._request.device)
         if self._unstarted and not self.model.has_repeated:
             self._repeat_once(turn)
