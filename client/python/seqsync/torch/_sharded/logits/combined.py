@@ -242,7 +242,7 @@ def _index_codebooks(x: Sharded, index: object) -> Any:
     """Selects rows of all codebooks or of one, by numbers and slices."""
     hidden, weights, formula, _ = head_of(x)
     axis = formula.axis
-    items = list(normalize_index(x, index) or ())
+    items: list[Any] = list(normalize_index(x, index) or ())
     if axis is None or len(items) != x.ndim or not set(map(type, items)) <= {int, slice}:
         return NotImplemented
     if items[-1] != slice(None):

@@ -13,6 +13,7 @@ this rank's shard. That needs no communication.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -327,7 +328,8 @@ def _keeps_classes(x: Sharded, index: object) -> bool:
     return type(items[-1]) is slice and items[-1] == slice(None)
 
 
-class _Step(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class _Step:
     """Holds an operator and its further arguments. Unlike closures, equal ones compare equal."""
 
     func: Transform

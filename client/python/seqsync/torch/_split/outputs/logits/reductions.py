@@ -46,7 +46,7 @@ def apply(function: Function, args: Sequence[Any], kwargs: dict[str, Any]) -> An
 
 def apply_kernel(function: type, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     """Likewise for an autograd function. The user's own kernel gets each block."""
-    x = args[0]
+    x: TermTensor = args[0]
     loss = row_losses.find(function, args, kwargs) if _may_reduce(x) else None
     if loss is None or loss.logits is not x or x.term.axis != x.ndim - 1:
         return NotImplemented

@@ -188,7 +188,7 @@ class Codebooks(Term):
 
     def rows(self, index: Tensor, block: RowBlock) -> Tensor:
         needed, positions = (index // self._count).unique(return_inverse=True)
-        rows = block.rows(self.parents[0], needed).unflatten(1, (self._count, -1))
+        rows: Tensor = block.rows(self.parents[0], needed).unflatten(1, (self._count, -1))
         return rows[positions, index % self._count]
 
 
