@@ -305,3 +305,28 @@ def padded_edges():
 @pytest.mark.thorough
 def test_padding_that_repeats_rows(ranks):
     ranks(padded_edges)
+
+
+def add_to_tokens(index, features, hidden):
+    """Qwen3-VL adds features of its vision tower to the hidden states of its first layers."""
+    hidden = hidden.clone()
+    hidden[index] = hidden[index].square() + features
+    return hidden
+
+
+def written_tokens():
+    model = host()
+    torch.manual_seed(0)
+    of_one_rank = torch.arange(33).view(3, 11) < 2
+    negative = torch.tensor([-1, 0, 1]), torch.tensor([2, -1, -11])
+    for index in (torch.rand(3, 11) < 0.5, of_one_rank, negative):
+        for axes, variant in itertools.product([(0,), (1,), (0, 1)], range(3)):
+            x = draw(3, 11, 4)
+            features = draw(*x[index].shape)
+            function = functools.partial(add_to_tokens, index, features)
+            check(model, function, x, axes, variant, weights=[features])
+
+
+@pytest.mark.thorough
+def test_a_write_to_tokens_of_several_samples(ranks):
+    ranks(written_tokens, workers=3)

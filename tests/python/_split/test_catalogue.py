@@ -8,7 +8,8 @@ from turns.support import launch as launch
 from turns.support import set_variable
 
 MODELS = """llama mamba2 qwen3_5_text deepseek_v3 gpt_oss nemotron_h t5:seq2seq modernbert:masked
-    whisper:speech wav2vec2 parakeet_ctc vits qwen2_vl:image gemma3:image Flux SD3 Wan CogVideoX
+    whisper:speech wav2vec2 parakeet_ctc vits qwen2_vl:image qwen3_vl:image gemma3:image
+    Flux SD3 Wan CogVideoX
     HunyuanVideo LTX2Video Mochi StableAudioDiT plain:conformer plain:nanogpt plain:encoder
     plain:unet plain:stdit plain:moe plain:linear-attention""".split()
 FOR_EVERY_COMMIT = "Wan", "whisper:speech"

@@ -21,6 +21,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.operators import Op, query, rule
 from seqsync.torch._sharded.placement import Axes, Split
@@ -51,6 +52,7 @@ from seqsync.torch._sharded.tensor import (
     full_tensor,
     is_split,
     redistribute,
+    split_of,
     to_local,
 )
 
@@ -268,8 +270,9 @@ def setitem(op: Op) -> object:
     items = normalize_index(x, index)
     if items is None:
         return NotImplemented
-    if any(isinstance(item, Tensor) for item in items):
-        return _put_rows(op.call, x, items, value) if is_tensor else NotImplemented
+    if indices := sum(isinstance(item, Tensor) for item in items):
+        put = _put_rows if indices == 1 else _put_tokens
+        return put(op.call, x, items, value) if is_tensor else NotImplemented
     return _put_slice(op.call, x, items, value)
 
 
@@ -355,8 +358,35 @@ def _put_rows(call: SplitCall, x: SplitTensor, items: list[Item], value: Tensor)
         x.local[tuple(items)] = to_local(value, x.axes, x.placement)
         return None
 
-    value_placement, rows = locate_rows(call, x, index)
+    value_placement, rows = locate_rows(call, x.placement, index, x.device)
     x.local[(ALL,) * axis + (rows,)] = to_local(value, x.axes, value_placement)
+    return None
+
+
+def _put_tokens(call: SplitCall, x: SplitTensor, items: list[Item], value: Tensor) -> object:
+    """Runs `x[samples, tokens] = value`, as when a mask selects the tokens of images in a text."""
+    samples, tokens, *others = items
+    if not (isinstance(samples, Tensor) and isinstance(tokens, Tensor)):
+        return NotImplemented
+    keeps_other_axes = all(type(item) is slice and item == ALL for item in others)
+    if x.axes not in ((0,), (1,), (0, 1)) or not keeps_other_axes:
+        return NotImplemented
+    count = len(samples)
+    if not count or {samples.shape, tokens.shape} != {(count,)}:
+        return NotImplemented
+    if value.shape != (count, *x.shape[2:]) or value.dtype != x.dtype:
+        return NotImplemented
+    samples, tokens = samples.cpu().long(), tokens.cpu().long()
+    if is_outside(samples, x.shape[0]) or is_outside(tokens, x.shape[1]):
+        return NotImplemented
+
+    index = samples % x.shape[0] * x.shape[1] + tokens % x.shape[1]
+    target = moves.widen(call, split_of(x), (0, 1), x.shape)
+    value_placement, rows = locate_rows(call, target, index, x.device)
+    if value_placement.skips_padding:
+        return NotImplemented
+    length = max(x.local.shape[1], 1)
+    x.local[rows // length, rows % length] = to_local(value, (0,), value_placement)
     return None
 
 

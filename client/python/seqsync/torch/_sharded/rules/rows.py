@@ -138,15 +138,17 @@ def is_outside(index: Tensor, size: int, allow_negative: bool = True) -> bool:
     return bool(((index < least) | (index >= size)).any())
 
 
-def locate_rows(call: SplitCall, x: SplitTensor, index: Tensor) -> tuple[Placement, Tensor]:
-    """Prepares a write to the rows `index` of `x`, which has a single split axis.
+def locate_rows(
+    call: SplitCall, target: Placement, index: Tensor, device: torch.device
+) -> tuple[Placement, Tensor]:
+    """Prepares a write to the rows `index` of a tensor with the placement `target`.
 
     Returns the placement that brings each new value to the rank of its row, and the rows of the
     local shard that this rank's values go to.
     """
-    placement = call.placement(x.placement.ranks[index])
-    local_rows = x.placement.rows_of(index[placement.local_indices] % x.placement.total)
-    return placement, upload(local_rows, x.device)
+    placement = call.placement(target.ranks.flatten()[index])
+    local_rows = target.rows_of(index[placement.local_indices] % target.total)
+    return placement, upload(local_rows, device)
 
 
 def view_along(vector: Tensor, axis: int, ndim: int) -> Tensor:
@@ -222,7 +224,7 @@ def index_add(op: Op) -> object:
     if is_outside(index, placement.total, allow_negative=False):
         return NotImplemented
 
-    source_placement, rows = locate_rows(op.call, x, index)
+    source_placement, rows = locate_rows(op.call, placement, index, x.device)
     alpha = op.kwargs.get("alpha", 1)
     local = op.func(x.local, axis, rows, to_local(source, x.axes, source_placement), alpha=alpha)
     return x if op.writes else from_local(op.call, local, x.axes, placement)
