@@ -16,7 +16,7 @@ from turns.support import launch as launch
 from turns.support import with_deepspeed as with_deepspeed
 from versions import needs
 
-from _split.support import WIDTH, Net, compare
+from _split.support import WIDTH, Net, compare, count, expecting
 from seqsync.torch._sharded.logits.head import Head
 from seqsync.torch._split.outputs.logits.tensor import is_deferred
 from seqsync.torch._split.outputs.logits.terms import heads_of
@@ -50,6 +50,7 @@ class Chunks(Net):
 
     def forward(self, x, with_loss):
         logits = self.logits(super().forward(x).repeat(1, 1, 3))
+        count("whole and deferred", is_deferred(logits[0]))
         return logits, self.loss(logits) if with_loss else None
 
 
@@ -145,16 +146,15 @@ class Shifted(Chunks):
         return [self.head(hidden)[:, 1:]]
 
 
-def training(make, job, has_short_batches=False):
+def training(make, job):
     """The loss is outside the call, and then inside."""
     model = job.wrap(make)
 
     def step(_, number):
-        is_short = has_short_batches and number and job.rank
-        batch = torch.cat([job.batch(TOKENS // 3 if is_short else TOKENS) for _ in range(2)])
+        batch = torch.cat([job.batch(TOKENS) for _ in range(2)])
         logits, loss = model(batch, with_loss=number == 2)
         loss = job.nets[0].loss(logits) if loss is None else loss
-        if os.environ.get("SEQSYNC_SPLIT") and make.copies and not is_short:
+        if os.environ.get("SEQSYNC_SPLIT") and make.copies:
             assert all(map(is_deferred, logits)), (make, number)
             heads = heads_of(x.term for x in logits)
             assert len({x.operands[1].read().data_ptr() for x in heads}) == make.copies, make
@@ -163,8 +163,8 @@ def training(make, job, has_short_batches=False):
     job.train(model, step)
 
 
-def cases(wrapper, models, **options):
-    return [(wrapper, functools.partial(training, make, **options)) for make in models]
+def cases(wrapper, models):
+    return [(wrapper, functools.partial(training, make)) for make in models]
 
 
 USUAL = Chunks, LoraInPlaceOnChunks, Codebooks
@@ -181,9 +181,24 @@ def test_sharded_weights(launch, with_deepspeed):
     launch(compare, 2, cases("FSDP2", USUAL) + cases("FSDP1", [Chunks]) + cases("ZeRO-3", USUAL))
 
 
+def with_short_batches(make):
+    @expecting(whole=True)
+    def loop(job):
+        def step(_, number):
+            tokens = 54 if number and job.rank else 300
+            logits, loss = model(job.batch(tokens), with_loss=number == 2)
+            return job.nets[0].loss(logits) if loss is None else loss
+
+        model = job.wrap(make)
+        job.train(model, step)
+
+    return loop
+
+
 def test_short_batches_beside_long_ones(launch):
-    models = [*USUAL, Lora, Shifted]
-    launch(compare, 2, cases("DDP", models, has_short_batches=True))
+    loops = [("DDP", with_short_batches(make)) for make in (*USUAL, Lora, Shifted)]
+    _, (_, runs) = launch(compare, 2, loops)
+    assert all(probes["whole and deferred"] >= 2 for probes, *_ in runs)  # a replay adds one
 
 
 def musicgen(job):
