@@ -101,7 +101,8 @@ def _end_operator(
     with patched(measurement, "has_results", True):
         for x in (*operands, *results):
             _record(measurement, x, cause)
-    if name == "linear" and split is not None and split.head and entries(split):
+    takes_logits = any(x.template is not None for x in split_operands)
+    if split is not None and split.head and entries(split) and not takes_logits:
         measurement.record_logits(split.numel(), split.head.weights)
     if split is None:
         measurement.end_span(1, cause)
