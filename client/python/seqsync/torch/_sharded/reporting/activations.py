@@ -121,8 +121,10 @@ class Measurement:
     def checkpointed(self) -> Iterator[None]:
         """Surrounds code whose activations the backward pass will compute again."""
         start = len(self._created)
+        first_span = len(self._spans)
         yield
-        layer = Totals()
+        further = (value for span in self._spans[first_span:] for value in span.further)
+        layer = Totals(in_one_process=sum(value.nbytes for value in further))
         seen = set()
         for storage, nbytes in itertools.islice(self._created.items(), start, None):
             value = self._values[storage]
