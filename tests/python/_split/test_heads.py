@@ -10,6 +10,7 @@ import torch
 import transformers
 from tiny_models import tiny
 from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn import functional as F
 from turns import test_trainer
 from turns.support import launch as launch
@@ -240,3 +241,19 @@ def lora_of_peft(folder):
 
 def test_a_lora_of_peft_on_padded_batches(launch, tmp_path):
     launch(test_trainer.compare, lora_of_peft, tmp_path)
+
+
+def evaluation(job):
+    training(Chunks, job)
+    net = job.nets[0].eval()
+    with torch.no_grad():
+        logits, _ = net(job.batch(1030), with_loss=False)
+    if "SEQSYNC_SPLIT" in os.environ:
+        (head,) = heads_of([logits[0].term])
+        copy = StorageWeakRef(head.operands[1].read().untyped_storage())
+        del logits, head
+        assert copy.expired()
+
+
+def test_an_evaluation_leaves_no_copy_of_the_head(launch):
+    launch(compare, 2, [("DDP", evaluation)])
