@@ -197,6 +197,9 @@ class Uncomputed(Tensor):
         """Returns a plain tensor with its values and its gradient."""
         raise NotImplementedError
 
+    def observe(self, reader: str) -> None:
+        """Notes that `reader` needs its whole gradient. By default, autograd has that anyway."""
+
 
 def split_of(x: SplitTensor) -> Split:
     return Split(x.axes, x.placement)

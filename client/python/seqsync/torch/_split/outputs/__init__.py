@@ -6,7 +6,7 @@ The files:
     delivery.py         leaves large ones in their shards or on the host, until they are read
     route.py            moves one of those to its owner, and its gradient back
     lazy.py             is the tensor that the script has in its place
-    methods.py          recognizes the methods that need a tensor's memory
+    methods.py          handles the methods that are no operators, for that tensor and for logits
     caches.py           stands in for a KV cache that nobody has asked for
     inner_outputs.py    guards the gradient of an output on which another output depends
     logits/             keeps the owner from computing all logits at once

@@ -25,7 +25,7 @@ from torch import Tensor
 from seqsync.errors import Error, warn
 from seqsync.torch._sharded.tensor import Sharded, current, filled
 from seqsync.torch._split.outputs.lazy import HOST, LazyTensor, Source
-from seqsync.torch._split.outputs.route import Route
+from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._transport.group import Group, linear_map
 from seqsync.torch._transport.memory import on_stream
 
@@ -44,7 +44,7 @@ _recent: deque[weakref.ref[_Output]] = deque()
 class _Output(Source):
     """Holds the values of one output, as long as the owner's script may ask for them."""
 
-    def __init__(self, route: Route, fetch: Callable[[torch.device], Tensor | None]) -> None:
+    def __init__(self, route: OutputRoute, fetch: Callable[[torch.device], Tensor | None]) -> None:
         self._route = route
         self._fetch: Callable[[torch.device], Tensor | None] | None = fetch
         self._on_host: list[Tensor] | Tensor | None = None  # the former has the rounds of `route`
@@ -112,7 +112,7 @@ class Deliveries:
     def __init__(self, group: Group, owner: int) -> None:
         self._group = group
         self._owner = owner
-        self.routes: dict[int, Route] = {}  # by the position of the output
+        self.routes: dict[int, OutputRoute] = {}  # by the position of the output
         # This weak reference leads to the block in which the script may fetch an output.
         self.interrupt: Callable[[], Interruption | None] = lambda: None
         self._shards: dict[int, Tensor] = {}  # that the owner may still need
@@ -124,7 +124,7 @@ class Deliveries:
         """Returns this rank's shard of `x`, from which its backward pass begins."""
         split = filled(current(x))
         call = split.call
-        self.routes[position] = Route(split, self._owner)
+        self.routes[position] = OutputRoute(split, self._owner)
         self._shards[position] = split.local.detach()
         if is_lazy:
             self._names[position] = name

@@ -17,13 +17,12 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import get_gradient_edge
 
 from seqsync.torch._internals import compat
 from seqsync.torch._models.sending.packing import SentLate
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.tensor import Uncomputed
-from seqsync.torch._split.outputs.methods import READ_MEMORY, name_of
+from seqsync.torch._split.outputs.methods import READ_MEMORY, RUN_BACKWARD, name_of, run_backward
 
 aten = torch.ops.aten
 HOST = torch.device("cpu")
@@ -34,7 +33,6 @@ _NO_MEMORY = (
 )
 # These usually precede code that needs a plain tensor, as in `y.data = x.data`.
 _GIVE_PLAIN = "data", "contiguous", "record_stream"
-_RUN_BACKWARD = Tensor.backward, torch.autograd.backward, torch.autograd.grad
 
 
 class Source:
@@ -129,8 +127,8 @@ class LazyTensor(Uncomputed, SentLate):
         cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        if func in _RUN_BACKWARD:
-            return _run_backward(func, args, kwargs)
+        if func in RUN_BACKWARD:
+            return run_backward(func, args, kwargs)
         name = name_of(func)
         is_method = bool(args) and isinstance(args[0], LazyTensor)
         if is_method and name == "data=":
@@ -222,6 +220,12 @@ def _run_without_loading(operator: Any, args: Sequence[Any], kwargs: dict[str, A
         return _views_of(x, operator(x.geometry, *rest, **kwargs))
     if name not in ("aten::clone", "aten::_to_copy") or kwargs.get("pin_memory"):
         return NotImplemented
+    return _copy_without_loading(x, source, device, kwargs)
+
+
+def _copy_without_loading(
+    x: LazyTensor, source: Source, device: torch.device, kwargs: dict[str, Any]
+) -> Any:
     options = {key: kwargs[key] for key in ("dtype", "memory_format") if kwargs.get(key)}
     if device != x.device:
         return x._read(HOST).to(**options, copy=True) if device == HOST else NotImplemented
@@ -266,22 +270,3 @@ def _aliased_by(result: object, operands: object, values: object) -> list[LazyTe
     pairs = zip(compat.tree_leaves(operands), compat.tree_leaves(values), strict=True)
     loaded = [(x, value) for x, value in pairs if _source_of(x)]
     return [x for x, value in loaded if any(compat.is_alias(y, value) for y in results)]
-
-
-def _run_backward(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    """Replaces the lazy tensors among the arguments, since subclasses must work in the pass."""
-
-    def edge(x: LazyTensor) -> object:
-        if func is not torch.autograd.grad:
-            x.retain_grad()
-        with torch.enable_grad():
-            return get_gradient_edge(x)
-
-    if func is torch.autograd.grad:
-        args = args[0], compat.tree_map_only(LazyTensor, edge, args[1]), *args[2:]
-    elif kwargs.get("inputs") is not None:
-        inputs = kwargs["inputs"]
-        inputs = [inputs] if isinstance(inputs, Tensor) else inputs
-        kwargs = kwargs | {"inputs": compat.tree_map_only(LazyTensor, edge, inputs)}
-    args, kwargs = compat.tree_map_only(LazyTensor, computed, (args, kwargs))
-    return func(*args, **kwargs)

@@ -31,7 +31,7 @@ from seqsync.torch._split.outputs.caches import is_cache
 from seqsync.torch._split.outputs.delivery import Deliveries
 from seqsync.torch._split.outputs.inner_outputs import GradientTap, InnerOutputs, find_inner, tap_of
 from seqsync.torch._split.outputs.logits.tensor import LARGE_BYTES
-from seqsync.torch._split.outputs.route import Route
+from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._transport.group import Group
 
 
@@ -77,15 +77,7 @@ class Results:
             sources = [operands[0] if operands else _source_of(x) for x, _, operands in parts]
             self._are_inner = find_inner(sources)
             main = _main_outputs(value, itertools.compress(packed.tensors, self._are_inner))
-            sent: set[int] = set()  # the chunks of one head have the same weights
-            for x, formula, operands in parts:
-                self._heads.append((formula, list(map(id, operands))) if operands else None)
-                if id(x) in main and not operands and _are_large_logits(x):
-                    _warn_of_whole_logits(x)
-                new = {id(y): y for y in operands if id(y) not in sent}
-                sent.update(new)
-                for each in new.values() if operands else [logits.computed(x)]:
-                    self._add(each, names.get(id(x), "an output"), is_lazy=id(x) not in main)
+            self._add_all(parts, main, names)
             others = [(i, x) for i, x in enumerate(packed.tensors) if not self._heads[i]]
             self._retaining = [i for i, x in others if x.retains_grad]  # as the model has asked
             self.taps: dict[int, GradientTap] = {
@@ -95,13 +87,30 @@ class Results:
         self._inner_ids = {id(packed.tensors[i]) for i in self.taps}
         self.inner = InnerOutputs()  # among those that `unpack` has returned
 
+    def _add_all(
+        self,
+        parts: Sequence[tuple[Tensor, Formula, Sequence[Tensor]]],
+        main: set[int],
+        names: dict[int, str],
+    ) -> None:
+        """Adds each tensor, or for logits the operands of their head."""
+        sent: set[int] = set()  # the chunks of one head have the same weights
+        for x, formula, operands in parts:
+            self._heads.append((formula, list(map(id, operands))) if operands else None)
+            if id(x) in main and not operands and _are_large_logits(x):
+                _warn_of_whole_logits(x)
+            new = {id(y): y for y in operands if id(y) not in sent}
+            sent.update(new)
+            for each in new.values() if operands else [logits.computed(x)]:
+                self._add(each, names.get(id(x), "an output"), is_lazy=id(x) not in main)
+
     def _add(self, x: Tensor, name: str, is_lazy: bool) -> None:
         if _is_large(x):
             self.tensors.append(self.large.add(len(self.tensors), x, name, is_lazy))
         else:
             self.tensors.append(full_tensor(x))
 
-    def differentiable(self) -> tuple[list[Tensor], list[Route | None]]:
+    def differentiable(self) -> tuple[list[Tensor], list[OutputRoute | None]]:
         """Returns the tensors that need a gradient, and the route of each that is a shard."""
         used = [i for i, x in enumerate(self.tensors) if x.requires_grad]
         return [self.tensors[i] for i in used], list(map(self.large.routes.get, used))

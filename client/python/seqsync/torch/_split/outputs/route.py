@@ -16,7 +16,7 @@ from seqsync.torch._sharded.tensor import SplitTensor
 from seqsync.torch._transport.memory import upload
 
 
-class Route:
+class OutputRoute:
     """Knows where the rows of the output `x` are. It keeps none of their values."""
 
     def __init__(self, x: SplitTensor, owner: int) -> None:

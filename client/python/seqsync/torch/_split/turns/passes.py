@@ -40,7 +40,7 @@ from seqsync.torch._split.outputs.delivery import Deliveries
 from seqsync.torch._split.outputs.inner_outputs import GradientTap
 from seqsync.torch._split.outputs.lazy import LazyTensor
 from seqsync.torch._split.outputs.results import Results
-from seqsync.torch._split.outputs.route import Route
+from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.tokens import sizes_of
 from seqsync.torch._split.state.borrowed import LateTransfers
@@ -56,7 +56,7 @@ class Graph(NamedTuple):
 
     leaves: list[Tensor]  # the arguments and attributes that need a gradient
     outputs: Outputs
-    routes: list[Route | None]  # for each of those that is the shard of a large output
+    routes: list[OutputRoute | None]  # for each of those that is the shard of a large output
     state: View
     taps: dict[int, GradientTap]  # of the results on which others depend, by their position
 

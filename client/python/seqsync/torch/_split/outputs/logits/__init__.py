@@ -30,11 +30,10 @@ from seqsync.torch._split.outputs.logits.tensor import (
     is_deferred,
 )
 from seqsync.torch._split.outputs.logits.terms import Linear, RowWise, Term, heads_of
-from seqsync.torch._split.outputs.methods import READ_MEMORY, name_of
+from seqsync.torch._split.outputs.methods import READ_MEMORY, RUN_BACKWARD, name_of, run_backward
 
 _CHANGE_HISTORY = "requires_grad_ detach_ requires_grad=".split()
 _SMALL_EXTRACT = 8  # so many of them have no more elements than the head's weight
-_RUN_BACKWARD = Tensor.backward, torch.autograd.backward, torch.autograd.grad
 # Fabric's hook only checks who has started the backward pass, and does not read the gradient.
 _FABRIC = "lightning.fabric.wrappers", "lightning_fabric.wrappers"
 
@@ -163,8 +162,8 @@ class OwnLogits(TermTensor, UncomputedLogits):
         result = reductions.apply(func, args, kwargs)
         if result is not NotImplemented:
             return result
-        if func in _RUN_BACKWARD:
-            return _run_backward(func, args, kwargs)
+        if func in RUN_BACKWARD:
+            return run_backward(func, args, kwargs)
         name = name_of(func)
         if args and isinstance(args[0], OwnLogits):
             result = _run_method(name, func, args[0], args[1:], kwargs)
@@ -242,26 +241,6 @@ def _is_of_fsdp(hook: object) -> bool:
 
 def _is_of_fabric(hook: object) -> bool:
     return getattr(getattr(hook, "func", None), "__module__", None) in _FABRIC
-
-
-def _run_backward(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    """Replaces the logits among the arguments, since other subclasses must work in the pass."""
-
-    def edge(x: OwnLogits) -> object:
-        x.observe(f"torch.autograd.{func.__name__}")
-        if func is not torch.autograd.grad:
-            x.retain_grad()
-        with torch.enable_grad():
-            return get_gradient_edge(x)
-
-    if func is torch.autograd.grad:
-        args = args[0], compat.tree_map_only(OwnLogits, edge, args[1]), *args[2:]
-    elif kwargs.get("inputs") is not None:
-        inputs = kwargs["inputs"]
-        inputs = [inputs] if isinstance(inputs, Tensor) else inputs
-        kwargs = kwargs | {"inputs": compat.tree_map_only(OwnLogits, edge, inputs)}
-    args, kwargs = compat.tree_map_only(OwnLogits, computed, (args, kwargs))
-    return func(*args, **kwargs)
 
 
 def _run_whole(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
