@@ -16,6 +16,7 @@ from model_sweep import report, sweep, timing
 from model_sweep.ranks import Failure, Ranks
 
 PARTS = ("models", "operators", "cost", "speed")
+KEPT_SECTION = "\n## Memory at real sizes\n"  # has the results of tests/bench/long-models
 OPERATORS_DEADLINE_SECONDS = 4 * 3600
 
 
@@ -23,7 +24,8 @@ def model_rows(args):
     outcomes = sweep.run(args.only, args.ranks, args.padded, args.deadline)
     whole = not (args.only or args.padded) and args.ranks > 1
     if docs := args.docs or (whole and report.TOP / "docs" / "reference/models.md"):
-        docs.write_text(report.page(outcomes, args.ranks, args.padded, machine()))
+        _, heading, rest = (docs.read_text() if docs.exists() else "").partition(KEPT_SECTION)
+        docs.write_text(report.page(outcomes, args.ranks, args.padded, machine()) + heading + rest)
     return report.model_rows(outcomes, args.ranks)
 
 

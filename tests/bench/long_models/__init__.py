@@ -1,0 +1,1 @@
+"""Measures the catalogue's video and speech models at real widths and long lengths."""

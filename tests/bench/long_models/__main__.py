@@ -1,0 +1,11 @@
+"""Run by tests/bench/long-models."""
+
+import sys
+from pathlib import Path
+
+TESTS = Path(__file__).resolve().parents[2]
+sys.path[:1] = [str(TESTS / "bench"), str(TESTS / "python")]
+
+from long_models.sweep import main  # noqa: E402
+
+sys.exit(main())

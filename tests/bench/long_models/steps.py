@@ -1,0 +1,72 @@
+"""Runs training steps of one model on a rank, without and then with SEQSYNC_SPLIT."""
+
+import contextlib
+import faulthandler
+import io
+
+import mock_gpu
+import torch
+from gpu.support import process_group
+from model_sweep.measure import tensors
+from torch.utils._pytree import tree_map_only
+from turns.support import set_variable
+
+import seqsync.torch
+from seqsync.torch._core import readings
+from seqsync.torch._transport import memory
+
+
+def measure(build, inputs, folder, deadline):
+    """Returns the peaks above the weights and their gradients, and the collectives of a step."""
+    faulthandler.dump_traceback_later(deadline, exit=True)
+    process_group("nccl", folder)
+    with torch.device("cuda"):
+        model = build()
+    model.to("cuda", torch.bfloat16).train()
+    for p in model.parameters():
+        p.grad = torch.zeros_like(p) if p.requires_grad else None
+    weights = torch.cuda.memory_allocated()
+    _step(model, inputs, 4)
+    plain = torch.cuda.max_memory_allocated() - weights
+
+    _skip_large_checksums()
+    set_variable(2)
+    wrapped = torch.nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+    weights = torch.cuda.memory_allocated()
+    _, few, many = (_step(wrapped, inputs, quarters) for quarters in (1, 1, 4))
+    split = torch.cuda.max_memory_allocated() - weights
+    return {"plain": plain, "split": split, "collectives": [few, many], **_explanation(model)}
+
+
+def _skip_large_checksums():
+    """The mock would compute them on the CPU, which takes most of the sweep's time."""
+    original = memory.checksum_on_device
+
+    def checksum(x):
+        return original(x.new_zeros(1) if x.nbytes > 2**16 else x)
+
+    memory.checksum_on_device = readings.checksum_on_device = checksum
+
+
+def _step(model, inputs, quarters):
+    """Returns its number of collectives."""
+    with torch.device("cuda"):
+        batch = tree_map_only(torch.Tensor, _in_16_bits, inputs(quarters))
+    torch.cuda.reset_peak_memory_stats()
+    with mock_gpu.counting() as seen:
+        with torch.autocast("cuda", torch.bfloat16):
+            outputs = dict(tensors(model(**batch)))
+        main = next(x for x in outputs.values() if x.requires_grad)  # a loss comes first
+        main.float().square().mean().backward()
+    model.zero_grad(set_to_none=False)
+    return seen["collectives"]
+
+
+def _in_16_bits(x):
+    return x.bfloat16() if x.is_floating_point() else x
+
+
+def _explanation(model):
+    with contextlib.redirect_stdout(io.StringIO()) as text:
+        seqsync.torch.explain(model)
+    return {"explain": text.getvalue()}
