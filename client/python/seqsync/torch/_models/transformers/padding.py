@@ -117,7 +117,7 @@ def run(
     snapshot.restore()
     call.flops = flops
     del logged[earlier_operators:]  # a repeat of the call will need no restart
-    return (yield from forward(_after_read()))
+    return (yield from forward(Treatment.READ))
 
 
 def _for_caller(call: SplitCall, hints: Hints, outputs: object) -> object:
@@ -166,7 +166,7 @@ def _choose(call: SplitCall, model: nn.Module, inputs: Inputs, hints: Hints) -> 
         _suggest_variable(call, history, outer, inputs, skipped_share)
         return Treatment.COMPUTE
     if _kind_of_call(model, inputs) in history.readers:
-        treatment = _after_read()
+        treatment = Treatment.READ
     elif code := _script_code(outer, inputs):
         treatment = Treatment.COMPUTE
         _warn_of_cost(history, outer, code, skipped_share - added_share)
@@ -198,11 +198,6 @@ def _may_try(call: SplitCall, inputs: Inputs, hints: Hints) -> bool:
 def _gathers_from_other_groups(call: SplitCall) -> bool:
     """Returns whether a second start would wait for groups that may need none, as under FSDP."""
     return call.runtime.groups.total > 1 and owners.has_sharded_weights(call.context.module)
-
-
-def _after_read() -> Treatment:
-    """Returns the treatment of a kind of call that has read skipped padding."""
-    return Treatment.COMPUTE if running.turn and running.turn.needs_padding else Treatment.READ
 
 
 def _suggest_variable(
