@@ -676,3 +676,24 @@ def leaf_among_outputs(job):
 
 def test_a_call_without_gradients_has_no_backward_pass(launch):
     launch(compare_all_lengths, [("DDP", leaf_among_outputs)])
+
+
+@expecting(warning=ALONE)
+def hidden_states_on_one_rank_first(job):
+    """transformers installs its hooks at the first such call, and notes that on the model."""
+    model = job.wrap(llama)
+    ids = (job.batch()[..., 0] * 1000).long() % 1024
+    if job.rank == 0:
+        with torch.no_grad():
+            job.nets[0](ids, output_hidden_states=True)
+    dist.barrier()
+    for _ in range(2):
+        out = model(ids, labels=ids, output_hidden_states=True)
+        job.log += [x.std().item() for x in out.hidden_states]
+        job.backward(out.loss, model)
+        job.step(model)
+
+
+@thorough
+def test_a_lone_call_does_not_change_the_hidden_states_of_later_ones(launch):
+    launch(compare_all_lengths, [("DDP", hidden_states_on_one_rank_first)])

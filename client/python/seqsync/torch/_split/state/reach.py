@@ -55,6 +55,9 @@ _DEPTH_MAX = 4  # attributes and items between a module or a function and an obj
 _SENT_BYTES = 1 << 28  # of a tensor
 _WAIT_SECONDS = 600.0  # for a thread pool of the model
 
+# These attributes stay with the hooks that they stand for. transformers would add its own again.
+LASTING = "_seqsync", "_output_capturing_hooks_installed"
+
 _LIBRARIES = _packages.UNWATCHED_GLOBALS | sys.stdlib_module_names
 _OF_PYTORCH = frozenset(vars(nn.Module())) - {"training"}
 _HOOK_TABLES = sorted(
@@ -206,7 +209,7 @@ class Reach:
             own = {
                 name: x
                 for name, x in contents.read(table).items()
-                if name not in _OF_PYTORCH and not name.startswith("_seqsync")
+                if name not in _OF_PYTORCH and not name.startswith(LASTING)
             }
             self._add_table(path, table, own, 0)
             buffers = compat.buffers_of(module)

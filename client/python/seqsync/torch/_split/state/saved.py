@@ -36,16 +36,13 @@ from seqsync.torch._models.sending.values import stable_copy
 from seqsync.torch._sharded.call import running
 from seqsync.torch._split.state import other_threads, weight_access
 from seqsync.torch._split.state.large.lending import LENT, Catalog, LargeState
-from seqsync.torch._split.state.reach import Reach, mutables_in
+from seqsync.torch._split.state.reach import LASTING, Reach, mutables_in
 from seqsync.torch._split.turns.failures import CannotUndoError
 from seqsync.torch._transport.group import Group
 
 _COPIED_ELEMENTS = 1 << 16  # larger tensors are constants, unless the first call changes them
 _COPIED_WEIGHT_BYTES = 1 << 31  # the first call may change the weights of a model up to this size
 _COPIED_CONSTANT_BYTES = 1 << 30  # with more, a call that may fill a KV cache runs whole
-
-# These attributes stay with the hooks that they stand for. transformers would add its own again.
-_LASTING = "_seqsync", "_output_capturing_hooks_installed"
 
 _described = WeakIdKeyDictionary()  # the stamp and the description of each large constant
 
@@ -315,7 +312,7 @@ class SavedState:
             lasting = {
                 key: x
                 for key, x in edit.items()
-                if str(key).startswith(_LASTING) or _is_own_work(x) or _is_own_work(start.get(key))
+                if str(key).startswith(LASTING) or _is_own_work(x) or _is_own_work(start.get(key))
             }
         for view in (swap.own, swap.end):
             view.setdefault(path, self._snapshot.saved[path].copy())

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import get_gradient_edge, saved_tensors_hooks
+from torch.autograd.graph import saved_tensors_hooks
 
 from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._internals import compat, fsdp1
