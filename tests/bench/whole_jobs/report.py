@@ -3,7 +3,7 @@
 from result_rows import Target, exact_row
 
 from whole_jobs.jobs import Job
-from whole_jobs.scaling import USABLE_BYTES
+from whole_jobs.scaling import MOST_GPUS, USABLE_BYTES
 
 GIB = 2**30
 LENGTH_GOALS = {2: 1.8, 8: 6.5}  # times the plain run's, by GPUs
@@ -18,8 +18,8 @@ No GPU has run these jobs. They ran on mock GPUs at their real widths, without v
   depth    Each job ran with two small numbers of layers, and is extrapolated to the real one.
   longest  The length at which the highest peak is {USABLE_BYTES / GIB:.1f} GiB, extrapolated from
            two lengths.
-  split    On 4 and 8 GPUs it ran at one size. Its fixed bytes, and what each further layer adds,
-           follow from the runs on 2 GPUs.
+  4 GPUs   The split job ran at one size. Its fixed bytes and further layers follow from 2 GPUs.
+  8 GPUs   Nothing ran there. The figures are extrapolated from 2 and 4 GPUs.
   plain    With unsharded weights, the plain job on 2 GPUs stands for those on 4 and 8.
   step     An estimate with the rates of dry-run, all attention at cuDNN's. It leaves out
            seqsync's Python, cuDNN's plans and TRL's two Triton kernels.
@@ -60,6 +60,8 @@ def length_row(scaling, gpus):
 
 def judged_rows(scaling, gpus):
     yield length_row(scaling, gpus)
+    if gpus > MOST_GPUS:
+        return
     plain, split = (scaling.result(gpus, is_split) for is_split in (False, True))
     yield from rows_of_runs(f"{scaling.name} on {gpus}", plain, split)
 

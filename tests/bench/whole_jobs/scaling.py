@@ -1,7 +1,8 @@
 """Extends runs with few layers to the real depth, and to the length that fills a GPU.
 
 The peak of each phase is taken to be linear in the depth and in the length. `--check` tests that.
-A split job costs the square of its GPUs, so it runs at only one size on more than 2.
+A split job costs the square of its GPUs, since each rank computes in every turn. So it runs at
+one size on 4 GPUs, and the figures for 8 follow from those for 2 and 4.
 """
 
 import functools
@@ -9,8 +10,9 @@ import math
 from typing import NamedTuple
 
 from whole_jobs.catalogue import RECIPES
-from whole_jobs.jobs import Job
+from whole_jobs.jobs import Job, Result
 
+MOST_GPUS = 4  # on which jobs run
 GPU_MIB = 81559 - 800  # an H100, less a CUDA context, which the mock lacks
 USABLE_BYTES = 0.95 * GPU_MIB * 2**20  # the rest is for NCCL and the allocator's gaps
 
@@ -35,6 +37,23 @@ class Figures(NamedTuple):
     seconds: float
 
 
+def _on_8_gpus(on_2, on_4):
+    """Extrapolates a run. A figure that has fallen is linear in 1/N, and any other one in N."""
+
+    def further(first, second):
+        return second + (second - first) * (0.5 if second < first else 2)
+
+    phases = {
+        name: phase._replace(
+            peak=further(on_2.phases[name].peak, phase.peak),
+            left=further(on_2.phases[name].left, phase.left),
+            collectives=further(on_2.phases[name].collectives, phase.collectives),
+        )
+        for name, phase in on_4.phases.items()
+    }
+    return Result(phases, further(on_2.seconds, on_4.seconds), reported_share=None)
+
+
 class Scaling:
     """The figures of one recipe. It calls `run(job)` once for each job that they need."""
 
@@ -48,13 +67,15 @@ class Scaling:
         if not (is_split or self.recipe.shards_weights):
             gpus = min(gpus, 2)  # more replicas change nothing on a GPU
         size = length or self.recipe.length, layers or self.recipe.depths[0]
+        if gpus > MOST_GPUS:
+            return _on_8_gpus(self.result(2, is_split, *size), self.result(4, is_split, *size))
         return self._run(Job(self.name, gpus, is_split, *size))
 
     def figures(self, gpus, is_split, length=None):
         """Returns the figures at the real depth."""
         result = self.result(gpus, is_split, length)
-        if is_split and gpus > 2:
-            layer = self._layer_from_2_gpus(gpus)
+        if is_split and (gpus > 2 or length):
+            layer = self._layer_from_2_gpus(gpus, length or self.recipe.length)
         else:
             layer = self._layer(gpus, is_split, length)
         missing = self.recipe.layers - self.recipe.depths[0]
@@ -72,18 +93,23 @@ class Scaling:
         def added(before, after):
             return max(after - before, 0) / (more - few)
 
+        def added_bytes(before, after):
+            # With few layers, the peak of loading may come before all weights exist.
+            return max(added(before.peak, after.peak), added(before.left, after.left))
+
         return Figures(
-            {name: added(x.peak, high.phases[name].peak) for name, x in low.phases.items()},
+            {name: added_bytes(x, high.phases[name]) for name, x in low.phases.items()},
             added(low.last_step.collectives, high.last_step.collectives),
             added(low.seconds, high.seconds),
         )
 
-    def _layer_from_2_gpus(self, gpus):
+    def _layer_from_2_gpus(self, gpus, length):
         """Divides the bytes that 2 GPUs halve among `gpus`. A layer's other bytes stay whole."""
         plain_on_2, split_on_2 = self._layer(2, False), self._layer(2, True)
         peaks = {}
-        for name, plain in self._layer(gpus, False).peaks.items():
+        for name, plain in self._layer(gpus, False, length).peaks.items():
             halved = 2 * (plain_on_2.peaks[name] - split_on_2.peaks[name])
+            halved *= length / self.recipe.length
             peaks[name] = max(plain - halved + halved / gpus, plain / gpus)
         return Figures(peaks, split_on_2.collectives * gpus / 2, split_on_2.seconds)
 

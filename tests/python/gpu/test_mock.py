@@ -215,6 +215,28 @@ def test_large_tensors_without_values_take_no_ram(gpus, tmp_path):
     gpus(at_real_sizes, tmp_path, env=mock_gpu.settings(without_values=True))
 
 
+def long_indices():
+    assert torch.arange(200_000, device="cuda")[-1].item() == 199_999
+    assert torch.arange(200_001, device="cuda")[-1].item() == 0
+
+
+def test_indices_have_values_up_to_a_length(gpus):
+    gpus(long_indices, workers=1, env=mock_gpu.settings(without_values=True, longest_index=200_000))
+
+
+def polls():
+    x = torch.zeros(1, device="cuda")
+    event = torch.cuda.current_stream().record_event()
+    for _ in range(3):
+        assert not any(event.query() for _ in range(500))
+        x += 1
+    assert any(event.query() for _ in range(1000))
+
+
+def test_polls_are_a_wait_only_without_launches_between_them(gpus):
+    gpus(polls, workers=1, env=mock_gpu.settings(lag=3600))
+
+
 @pytest.mark.thorough
 def test_the_command_runs_a_script_and_fails_on_a_finding():
     script = "import torch; print(torch.ones(3, device='cuda:1').sum().item())"

@@ -1,0 +1,87 @@
+"""tests/bench/whole-jobs: its extrapolation and verdicts, and a short form of it.
+
+The tests import the benchmark late, since it needs a newer PyTorch than the oldest supported.
+"""
+
+import functools
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from result_rows import regressions
+
+BENCH = Path(__file__).parents[2] / "bench"
+GIB = 2**30
+
+
+def by_formula(job, whole_in_layer=0, gathered=0, kept=0, reported=None):
+    """Returns the result of a job whose memory is known at any size. The options plant faults."""
+    from whole_jobs.jobs import Result
+    from whole_jobs.observer import Phase
+
+    parts = job.gpus if job.is_split else 1
+    weights = (2 + job.layers) * GIB / max(job.gpus, 2)
+    per_token = (200_000 + 8192 * job.layers) / parts
+    if job.is_split:
+        per_token += whole_in_layer * job.layers * (1 - 1 / parts) + gathered
+    peaks = {
+        "step 2": weights + per_token * job.length + job.is_split * GIB,
+        "save": weights + job.is_split * kept,
+    }
+    phases = {name: Phase(x, x, weights, job.layers * parts, []) for name, x in peaks.items()}
+    return Result(phases, 1 + job.layers, reported or 1 / parts)
+
+
+@pytest.mark.parametrize("gpus", [2, 4, 8])
+@pytest.mark.parametrize("is_split", [False, True])
+def test_the_longest_sample_fills_a_gpu(gpus, is_split):
+    from whole_jobs.jobs import Job
+    from whole_jobs.scaling import USABLE_BYTES, Scaling
+
+    run = functools.partial(by_formula, whole_in_layer=1000, gathered=5000)
+    scaling = Scaling("fsdp2", run)
+    length, phase = scaling.longest(gpus, is_split)
+    real = run(Job("fsdp2", gpus, is_split, length, 36))
+    assert real.phases[phase].peak == pytest.approx(USABLE_BYTES)
+    figures = scaling.figures(gpus, is_split)
+    assert (figures.collectives, figures.seconds) == (real.last_step.collectives, real.seconds)
+
+
+@pytest.mark.parametrize(
+    ("fault", "failing"),
+    [
+        ({}, []),
+        ({"whole_in_layer": 1000}, ["longest sample over plain"]),
+        ({"kept": GIB}, ["peak above plain, worst phase"]),
+        ({"reported": 0.4}, ["error of that report"]),
+    ],
+)
+def test_a_fault_fails_its_row(monkeypatch, fault, failing):
+    from whole_jobs import report
+    from whole_jobs.scaling import Scaling
+
+    monkeypatch.setattr(report, "REACHED", {})
+    scaling = Scaling("fsdp2", functools.partial(by_formula, **fault))
+    rows = [*report.judged_rows(scaling, 4), *report.judged_rows(scaling, 8)]
+    assert [row["name"].partition(": ")[2] for row in regressions(rows)] == failing
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.parametrize("recipe", ["sft", "wan"])
+def test_two_gpus_halve_the_activations_of_a_whole_job(tmp_path, recipe):
+    """It has its own process, since the recipes' libraries would stay in that of `gpus`."""
+    path = tmp_path / "rows.json"
+    run = subprocess.run(
+        [BENCH / "whole-jobs", "--once", "--layers=2", "--only", recipe, "--json", path],
+        env=os.environ | {"SEQSYNC_BENCH_PYTHON": sys.executable, "CUDA_VISIBLE_DEVICES": "0,1"},
+        capture_output=True,
+        text=True,
+        timeout=900,
+    )
+    assert run.returncode == 0, run.stdout + run.stderr
+    values = {row["name"]: row["value"] for row in json.loads(path.read_text())["rows"]}
+    assert 0 < values[f"{recipe} on 2: share of activations, allocator"] < 100 / 1.8
