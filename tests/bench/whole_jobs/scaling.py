@@ -108,9 +108,11 @@ class Scaling:
         plain_on_2, split_on_2 = self._layer(2, False), self._layer(2, True)
         peaks = {}
         for name, plain in self._layer(gpus, False, length).peaks.items():
-            halved = 2 * (plain_on_2.peaks[name] - split_on_2.peaks[name])
-            halved *= length / self.recipe.length
-            peaks[name] = max(plain - halved + halved / gpus, plain / gpus)
+            saved = plain_on_2.peaks[name] - split_on_2.peaks[name]
+            saved *= length / self.recipe.length
+            if saved > 0:
+                saved *= 2 * (1 - 1 / gpus)
+            peaks[name] = max(plain - saved, plain / gpus)
         return Figures(peaks, split_on_2.collectives * gpus / 2, split_on_2.seconds)
 
     def longest(self, gpus, is_split):

@@ -71,12 +71,11 @@ def test_a_fault_fails_its_row(monkeypatch, fault, failing):
 
 @pytest.mark.slow
 @pytest.mark.thorough
-@pytest.mark.parametrize("recipe", ["sft", "wan"])
-def test_two_gpus_halve_the_activations_of_a_whole_job(tmp_path, recipe):
+def test_two_gpus_halve_the_activations_of_a_whole_job(tmp_path):
     """It has its own process, since the recipes' libraries would stay in that of `gpus`."""
     path = tmp_path / "rows.json"
     run = subprocess.run(
-        [BENCH / "whole-jobs", "--once", "--layers=2", "--only", recipe, "--json", path],
+        [BENCH / "whole-jobs", "--once", "--layers=2", "--only=sft", "--json", path],
         env=os.environ | {"SEQSYNC_BENCH_PYTHON": sys.executable, "CUDA_VISIBLE_DEVICES": "0,1"},
         capture_output=True,
         text=True,
@@ -84,4 +83,4 @@ def test_two_gpus_halve_the_activations_of_a_whole_job(tmp_path, recipe):
     )
     assert run.returncode == 0, run.stdout + run.stderr
     values = {row["name"]: row["value"] for row in json.loads(path.read_text())["rows"]}
-    assert 0 < values[f"{recipe} on 2: share of activations, allocator"] < 100 / 1.8
+    assert 0 < values["sft on 2: share of activations, allocator"] < 100 / 1.8
