@@ -42,10 +42,13 @@ class Layer(nn.Module):
         q, k, v = self.project(x).unflatten(2, (3, 2, -1)).permute(2, 0, 3, 1, 4)
         self.map = (q @ k.mT).softmax(-1)
         y = x + (self.map @ v).transpose(1, 2).flatten(2)
-        if self.memory == "read" and self.history:
+        if self.memory == "written" and self.history:
+            self.history[-1].data.mul_(0.5)
+            self.history[0].data = self.history[0] + 1
+        if self.memory in ("read", "written") and self.history:
             y = y + 0.1 * (y * self.history[0]).tanh() + self.history[-1].mean(1, True)
         if self.memory:
-            self.history = [*self.history[-1:], y.detach()]
+            self.history = [*self.history[-1:], y.detach().clone()]
         return y
 
 
@@ -89,6 +92,8 @@ class Loop:
         model = job.wrap(lambda: Net(self.memory, self.reentrant))
         blocks = job.nets[0].blocks
         kept = []
+        if self.habit == "hook" and job.rank == 0:
+            blocks[0].register_forward_pre_hook(lambda block, _: print(*block.history))
         for step in range(3):
             is_short = self.habit == "short" and step and job.rank
             x = job.batch(12 if is_short else 61 + 6 * job.rank).requires_grad_()
@@ -104,6 +109,8 @@ class Loop:
             job.backward(loss, model)
             job.step(model)
             kept += [x.grad, *states, turned, flags, *blocks[0].history]
+            for x in blocks[2].history:
+                x.data.mul_(0.9)
             if job.rank == step % 2:
                 note(job, blocks[1].map[0, 1])
         with torch.inference_mode(), threshold("0"):
@@ -200,6 +207,8 @@ READERS = [
     torch.from_dlpack,
     torch.vmap(torch.sum),
     lambda x: torch.tensor(x.tolist()),
+    lambda x: torch.tensor([x[0, 0, 0, 0], x[0, 1, 2, 3]]),
+    lambda x: x.to(torch.complex64).conj().real,
     lambda x: pickle.loads(pickle.dumps(x)),
     lambda x: safetensors.torch.load(safetensors.torch.save({"x": x}))["x"],
     lambda x: nn.Parameter(x) + 0,
@@ -233,7 +242,7 @@ def loss_in_a_full_graph(job):
 
 
 def logits_beside_a_loss(job):
-    model = job.wrap(llama)
+    model = job.wrap(llama, find_unused_parameters=True)  # which clones all outputs
     for step in range(2):
         ids = (job.batch(300)[..., 0] * 1000).long() % 1024
         out = model(ids, labels=ids, output_hidden_states=True)
@@ -241,6 +250,10 @@ def logits_beside_a_loss(job):
         job.backward(out.loss + (out.logits.logsumexp(-1).mean() if step else 0), model)
         job.step(model)
         note(job, out.logits)
+    with torch.no_grad(), threshold("0"):
+        state = model(ids, output_hidden_states=True).hidden_states[1]
+    assert_lazy(state)
+    note(job, state)
 
 
 def gradient_of_an_inner_output(job):
@@ -265,6 +278,7 @@ def with_small_limits(function, *arguments):
 
 
 HABITS = [Loop(habit) for habit in ("replay", "write", "derivative", "all", "short")]
+HABITS += [Loop("replay", "written"), Loop("hook", "kept")]
 HABITS += [Loop(memory="kept"), Loop("replay", "read"), Loop(reentrant=True), Loop(reentrant=False)]
 
 

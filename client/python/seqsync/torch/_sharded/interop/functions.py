@@ -16,6 +16,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.autograd import Function
 
@@ -74,6 +75,9 @@ def apply(cls: type[Function], *args: object, **kwargs: object) -> object:
     """Replaces `torch.autograd.Function.apply`."""
     is_own = str(cls.__module__).startswith("seqsync.")
     if not is_own and any(isinstance(x, Uncomputed) for x in args):  # a kernel needs their memory
+        is_identity = f"{cls.__module__}.{cls.__qualname__}" in compat.IDENTITY_FUNCTIONS
+        if is_identity and not torch.is_grad_enabled():  # DDP would clone them for nothing
+            return args[1:]
         if isinstance(args[0], UncomputedLogits):
             result = args[0].apply_in_blocks(cls, args, kwargs)
             if result is not NotImplemented:

@@ -21,7 +21,7 @@ from torch import Tensor
 from seqsync.torch._internals import compat
 from seqsync.torch._models.sending.packing import SentLate
 from seqsync.torch._sharded import operand_log
-from seqsync.torch._sharded.tensor import Uncomputed
+from seqsync.torch._sharded.tensor import Uncomputed, full_tensor
 from seqsync.torch._split.outputs.methods import READ_MEMORY, RUN_BACKWARD, name_of, run_backward
 
 aten = torch.ops.aten
@@ -39,6 +39,7 @@ class Source:
     """Holds values that never change, in one dense block of memory."""
 
     is_on_host = False
+    is_borrowed = False  # for a turn; a lazy view or conversion would keep it alive after that
 
     def read(self, device: torch.device) -> Tensor:
         """Returns them on the tensor's own device or on the host. Nothing may write to them."""
@@ -132,7 +133,7 @@ class LazyTensor(Uncomputed, SentLate):
         name = name_of(func)
         is_method = bool(args) and isinstance(args[0], LazyTensor)
         if is_method and name == "data=":
-            return args[0]._become(computed(args[1]).detach())
+            return args[0]._become(full_tensor(computed(args[1])).detach())
         if is_method and (name in READ_MEMORY or name in _GIVE_PLAIN):
             x, *rest = args
             plain = x.computed()
@@ -216,8 +217,12 @@ def _run_without_loading(operator: Any, args: Sequence[Any], kwargs: dict[str, A
     device = kwargs.get("device") or x.device
     if name.startswith("aten::new_") or name.endswith("_like"):
         return operator(x.geometry, *rest, **kwargs | {"device": device})
+    if source.is_borrowed and (name != "aten::clone" or kwargs.get("memory_format")):
+        return NotImplemented
     if operator.is_view and not any(isinstance(each, Tensor | torch.dtype) for each in rest):
-        return _views_of(x, operator(x.geometry, *rest, **kwargs))
+        views = operator(x.geometry, *rest, **kwargs)
+        are_usual = all(_is_usual_view(x, view) for view in compat.tree_leaves(views))
+        return _views_of(x, views) if are_usual else NotImplemented
     if name not in ("aten::clone", "aten::_to_copy") or kwargs.get("pin_memory"):
         return NotImplemented
     return _copy_without_loading(x, source, device, kwargs)
@@ -236,9 +241,12 @@ def _copy_without_loading(
     return LazyTensor.of(source, x.geometry.to(**options, copy=True), device)
 
 
+def _is_usual_view(x: Tensor, view: Tensor) -> bool:
+    """Returns False for a scalar too, whose memory `torch.tensor` reads without an operator."""
+    return view.ndim > 0 and view.dtype == x.dtype and not (view.is_neg() or view.is_conj())
+
+
 def _views_of(x: LazyTensor, geometries: Any) -> Any:
-    if any(each.dtype != x.dtype or each.is_neg() for each in compat.tree_leaves(geometries)):
-        return NotImplemented
     with torch.inference_mode(x.is_inference()):
         return compat.tree_map_only(Tensor, lambda y: _make(x.memory, y, x.device), geometries)
 

@@ -6,12 +6,15 @@ x = torch.cat([self.memory, x], 1)  # here all ranks read it, and the owner send
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import NamedTuple
+
 import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._sharded.call import running, source_line
-from seqsync.torch._split.outputs.lazy import LazyTensor, Source
+from seqsync.torch._split.outputs.lazy import HOST, LazyTensor, Source
 from seqsync.torch._transport.group import Group
 
 
@@ -30,7 +33,58 @@ class LateTransfers:
         return LazyTensor.of(_Borrowed(self, source, geometry, device), geometry, device)
 
 
+class StandIns:
+    """Follows the stand-ins among the `tensors` of a pass, since the model may write to them."""
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._tensors = {i: x for i, x in enumerate(tensors) if isinstance(x, LazyTensor)}
+        self._before = {i: (x.memory, x.grad_fn) for i, x in self._tensors.items()}
+
+    def __bool__(self) -> bool:
+        return bool(self._tensors)
+
+    def receive_all(self) -> None:
+        """Brings their values to each rank's host, after which it may read alone. Collective."""
+        for x in self._tensors.values():
+            x.snapshot().read(HOST)
+
+    def passed_on(self, results: Sequence[Tensor]) -> dict[int, int]:
+        """Returns the position of each stand-in among `results`, and that of its original."""
+        positions = {id(x): i for i, x in self._tensors.items()}
+        return {i: positions[id(x)] for i, x in enumerate(results) if id(x) in positions}
+
+    def changes(self) -> list[LateWrite]:
+        """Returns those that have got memory. No counter would show a write through `.data`."""
+        found = []
+        for i, x in self._tensors.items():
+            memory, node = self._before[i]
+            if x.grad_fn is not node:
+                raise UnsupportedError(
+                    "the model has changed a large result of an earlier call in place, with a "
+                    "gradient; assign a new tensor instead"
+                )
+            if isinstance(x.memory.values, Tensor):
+                found.append(LateWrite(i, x.data, x.memory is memory))
+        return found
+
+
+class LateWrite(NamedTuple):
+    """Holds the values that a pass has left in one stand-in."""
+
+    position: int
+    values: Tensor
+    is_in_place: bool  # or else it has assigned to `.data`
+
+    def apply(self, originals: Sequence[Tensor]) -> None:
+        if self.is_in_place:
+            originals[self.position].data.copy_(self.values)
+        else:
+            originals[self.position].data = self.values
+
+
 class _Borrowed(Source):
+    is_borrowed = True
+
     def __init__(
         self, turn: LateTransfers, original: Source | None, geometry: Tensor, device: torch.device
     ) -> None:

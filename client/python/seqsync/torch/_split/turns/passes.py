@@ -24,6 +24,7 @@ from seqsync.torch._core.gpu.cudnn_plans import Choices
 from seqsync.torch._core.runtime import History
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.hooks import count_hooks
 from seqsync.torch._models.sending import contents, own_device
 from seqsync.torch._models.sending.packing import Packed, broadcast, pack
 from seqsync.torch._models.sending.snapshot import Edits, View
@@ -38,12 +39,11 @@ from seqsync.torch._split.memory.owner import count_outputs
 from seqsync.torch._split.outputs.caches import UnaskedCache
 from seqsync.torch._split.outputs.delivery import Deliveries
 from seqsync.torch._split.outputs.inner_outputs import GradientTap
-from seqsync.torch._split.outputs.lazy import LazyTensor
 from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.tokens import sizes_of
-from seqsync.torch._split.state.borrowed import LateTransfers
+from seqsync.torch._split.state.borrowed import LateTransfers, LateWrite, StandIns
 from seqsync.torch._split.state.large.lending import Lender
 from seqsync.torch._split.turns import new_memory, writes
 from seqsync.torch._split.turns.operands import Operands
@@ -68,6 +68,8 @@ class ForwardResult(NamedTuple):
     tensors: list[Tensor]  # those of the results, as leaves
     state: View
     streams: list[Any]
+    late_writes: list[LateWrite]
+    passed_on: dict[int, int]  # see `StandIns`
 
 
 class Passes:
@@ -216,18 +218,16 @@ class Passes:
         random_states, lent = state.unpack()
         view, copies = request.state.view_of(lent, self.is_own, device)
         watch = _Copies(copies | containers_in(inputs), arguments.tensors)
-        borrowed = _Copies({}, [x for x in state.tensors if isinstance(x, LazyTensor)])
+        borrowed = StandIns(state.tensors)
+        if borrowed and self._group.compare(hooks=count_hooks(request.module, False)):
+            borrowed.receive_all()  # since a hook of only some ranks may read them
 
         log = OperandLog()
         with request.state.installed(view) as (end, edits), operand_log.recording(log):
             streams.set_states(device, random_states)
             value = self._call(inputs, len(arguments.data))
             random_states = streams.get_states(device)
-        if borrowed.written():
-            raise UnsupportedError(
-                "the model has changed a large result of an earlier call in place; assign a new "
-                "tensor instead"
-            )
+        late_writes = borrowed.changes()
         edits |= watch.edits()
         replace_cache = self.replace_cache if _drops_cache(request.module, inputs) else None
         results = Results(self._group, value, edits, watch.written(), replace_cache, self.owner)
@@ -240,7 +240,9 @@ class Passes:
         self._end_log(log, results)
         self._keep_graph(results, leaves, end)
         kept = request.state.to_keep(end)
-        return ForwardResult(results, self._hand_over(results), kept, random_states)
+        passed_on = borrowed.passed_on(results.tensors)
+        tensors = self._hand_over(results)
+        return ForwardResult(results, tensors, kept, random_states, late_writes, passed_on)
 
     def _end_log(self, log: OperandLog, results: Results) -> None:
         request = self._request

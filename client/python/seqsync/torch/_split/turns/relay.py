@@ -290,7 +290,9 @@ class CallInTurns:
         with torch.set_grad_enabled(request.has_gradients):
             apply = compat.raw_apply(_Node)
             tensors = apply(self, outcome.tensors, self.anchor, *request.differentiable)
-        value, edits, written = outcome.results.unpack(tensors)
+        originals = {i: request.state_tensors[j] for i, j in outcome.passed_on.items()}
+        given = [originals.get(i, x) for i, x in enumerate(tensors)]
+        value, edits, written = outcome.results.unpack(given)
         if not request.is_derivative:
             request.inner_outputs = outcome.results.inner
             streams.set_states(request.stream_device, request.advanced(outcome.streams))
@@ -298,6 +300,8 @@ class CallInTurns:
             self._own_turn.apply(edits)
             for position, x in written.items():
                 request.argument_tensors[position].copy_(x)
+            for write in outcome.late_writes:
+                write.apply(request.state_tensors)
             request.forget_script()
             self.model.changing[request.module] = request.state.changing()
         return value, any(x.requires_grad for x in tensors)

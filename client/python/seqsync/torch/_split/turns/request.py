@@ -151,7 +151,8 @@ class Request:
         state = pack((self._streams, lent), "an attribute", to_send=True)
         self._parts = [arguments, state]
         self._are_copies = False
-        # These three are the script's own objects.
+        # These four are the script's own objects.
+        self.state_tensors = state.tensors
         self.argument_tensors = arguments.tensors
         self.argument_containers = containers_in(inputs)
         self.differentiable: list[Tensor | None] = list(_differentiable(self._parts))
@@ -227,6 +228,7 @@ class Request:
 
     def forget_script(self) -> None:
         """Lets go of the script's arguments, once the call has returned."""
+        self.state_tensors = []
         self.argument_tensors = []
         self.argument_containers = {}
 
@@ -257,12 +259,19 @@ def _differentiable(parts: Sequence[Packed]) -> list[Tensor]:
 
 def _copies(parts: Sequence[Packed], copy_argument: Callable[[Tensor], Tensor]) -> list[Packed]:
     arguments, *others = parts
-    return [_copied(arguments, copy_argument), *(_copied(x, Tensor.clone) for x in others)]
+    return [_copied(arguments, copy_argument), *(_copied(x, _same_kind) for x in others)]
 
 
 def _copied(part: Packed, clone: Callable[[Tensor], Tensor]) -> Packed:
     tensors = [clone(x.detach()).requires_grad_(x.requires_grad) for x in part.tensors]
     return part._replace(tensors=tensors)
+
+
+def _same_kind(x: Tensor) -> Tensor:
+    """Returns a copy that is lazy if `x` is, since a repeated pass must run the same operators."""
+    if not isinstance(x, lazy.LazyTensor):
+        return x.clone()
+    return lazy.LazyTensor.of(x.snapshot(), torch.empty_like(x, device="meta"), x.device)
 
 
 def _plain_copy(x: Tensor) -> Tensor:
