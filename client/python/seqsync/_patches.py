@@ -898,6 +898,11 @@ def deepspeed_accumulation(optimizer: Any) -> Patch:
     return _replaced(optimizer, "gradient_accumulation_steps", steps)
 
 
+def deepspeed_partition(optimizer: Any, keep: Function) -> None:
+    """Sends each reduced gradient that a rank of ZeRO-2 keeps through `keep`; it has no hook."""
+    vars(optimizer)["copy_grads_in_partition"] = _around(optimizer.copy_grads_in_partition, keep)
+
+
 def zero_grad(optimizer: Any, notice: Callable[[], None]) -> None:
     """Calls `notice` before a ZeRO optimizer clears the gradients, for which it has no hook."""
     vars(optimizer)["zero_grad"] = _after(notice, optimizer.zero_grad)

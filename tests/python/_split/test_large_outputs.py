@@ -233,6 +233,18 @@ def readers(job):
     job.step(model)
 
 
+class Watching(Net):
+    def forward(self, x):
+        if dist.get_rank() == 0 and self.blocks[0].history:
+            print(self.blocks[0].history[-1].norm())
+        return super().forward(x)
+
+
+def read_by_one_rank_inside_the_call(job):
+    model = job.wrap(lambda: Watching("kept"))
+    job.train(model, lambda x, _: model(x)[0].square().mean(), steps=2)
+
+
 def loss_in_a_full_graph(job):
     model = job.wrap(Net)
     loss_of = torch.compile(
@@ -289,7 +301,12 @@ def test_a_relay(launch):
 
 @thorough
 def test_habits_on_three_ranks(launch):
-    loops = *HABITS, gradient_of_an_inner_output, logits_beside_a_loss
+    loops = (
+        *HABITS,
+        read_by_one_rank_inside_the_call,
+        gradient_of_an_inner_output,
+        logits_beside_a_loss,
+    )
     launch(with_small_limits, compare, 3, [("DDP", loop) for loop in loops], workers=3)
 
 

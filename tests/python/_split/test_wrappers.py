@@ -9,7 +9,7 @@ from turns.support import with_deepspeed as with_deepspeed
 from versions import needs
 
 from _split import loops
-from _split.support import compare, error
+from _split.support import Net, compare, count, error
 
 
 def test_ddp(launch):
@@ -41,3 +41,23 @@ def accumulation_without_clipping(job):
 )
 def test_zero(launch, with_deepspeed, wrapper, loop):
     launch(compare, 2, [(wrapper, loop)])
+
+
+def partitions_of_gradients(job):
+    engine = job.wrap(lambda: Net(layers=4), gradient_clipping=0)
+    optimizer = engine.optimizer
+    release = optimizer._release_ipg_buffers
+
+    def note_partition():
+        count("partitions", optimizer.grads_in_partition is not None)
+        release()
+
+    optimizer._release_ipg_buffers = note_partition
+    job.train(engine, lambda x, _: error(engine(x), x))
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_turns_need_no_second_partition_in_zero_2(launch, with_deepspeed):
+    for _, [(split, plain, _)] in launch(compare, 2, [("ZeRO-2", partitions_of_gradients)]):
+        assert split["partitions"] == plain["partitions"] == 3

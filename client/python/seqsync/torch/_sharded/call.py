@@ -77,6 +77,7 @@ class RunningTurn(NamedTuple):
     needs_padding: bool  # the script may read the outputs at padded positions
     may_run_whole: bool  # so an error is better than a warning of other results
     needs_plain_masks: bool  # of dropout, since an unsplit pass may have to repeat this one
+    may_observe_logits: bool  # the model may ask for their gradient after it has used them
 
 
 class _Running(threading.local):

@@ -84,7 +84,7 @@ def _may_combine(op: Op, values: Sequence[Any]) -> bool:
     """Returns whether all `values` are deferred logits of a turn, whose gradient nobody awaits."""
     if not (running.turn and isinstance(op.call, SplitCall)) or op.call.ranks_may_differ:
         return False
-    if compat.in_checkpoint():
+    if running.turn.may_observe_logits or compat.in_checkpoint():
         return False
     for x in values:
         if not (is_split(x) and x.head):

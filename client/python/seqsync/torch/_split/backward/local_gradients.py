@@ -95,7 +95,8 @@ class LocalGradients:
         if self.are_mixed:
             raise UnsupportedError(
                 f"{line} uses gradients that have not been averaged, and so are mixed with those "
-                "of other ranks' batches; use them after their average, or from the first step on"
+                "of other ranks' batches; use them after their average, or from the first step on. "
+                "DDP averages nothing if the script calls model.module in the place of model"
             )
         self.report_cost(line)
 

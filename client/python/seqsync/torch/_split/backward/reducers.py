@@ -26,6 +26,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.turns import wrappers
 from seqsync.torch._split import phases
+from seqsync.torch._split.backward import zero_partition
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
 from seqsync.torch._split.backward.gradients import Outputs, leaves_of, nodes_of, stamps_of
 from seqsync.torch._split.turns import holding
@@ -282,6 +283,8 @@ class DeepSpeedReducer(Reducer):
         self._hooks = contextlib.ExitStack()
         if engine.zero_optimization_stage() != 2:  # which clears only `.grad`
             _release_before_clearing(engine.optimizer)
+        else:
+            zero_partition.install(engine.optimizer)
 
     def check_ranks(self, world_size: int) -> None:
         engine: Any = self._engine()

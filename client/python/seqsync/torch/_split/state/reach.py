@@ -164,6 +164,10 @@ class Reach:
         """Holds the ids of all that is in `data`, once the large containers have left that."""
         return {id(inner) for x in self.data.values() for _, inner in mutables_in("", x)}
 
+    def names_any(self, *attributes: str) -> bool:
+        """Returns whether the script's code that was found names one of these `attributes`."""
+        return not self._names.isdisjoint(attributes)
+
     def wait_for_threads(self) -> None:
         """Waits for the work that the model has given to its thread pools."""
         values = [x for machine in self._machines for x in list(vars(machine).values())]

@@ -119,6 +119,7 @@ class Passes:
             request.needs_padding,
             request.is_unknown,
             request.needs_plain_masks,
+            request.may_observe_logits,
         )
         turn = RunningTurn(request.module, self._model.line, *options)
         with (
@@ -219,8 +220,8 @@ class Passes:
         view, copies = request.state.view_of(lent, self.is_own, device)
         watch = _Copies(copies | containers_in(inputs), arguments.tensors)
         borrowed = StandIns(state.tensors)
-        if borrowed and self._group.compare(hooks=count_hooks(request.module, False)):
-            borrowed.receive_all()  # since a hook of only some ranks may read them
+        if borrowed and self._may_read_alone():
+            borrowed.receive_all()
 
         log = OperandLog()
         with request.state.installed(view) as (end, edits), operand_log.recording(log):
@@ -243,6 +244,11 @@ class Passes:
         passed_on = borrowed.passed_on(results.tensors)
         tensors = self._hand_over(results)
         return ForwardResult(results, tensors, kept, random_states, late_writes, passed_on)
+
+    def _may_read_alone(self) -> bool:
+        """Returns whether the model may run code on only some ranks, such as a hook."""
+        hooks = count_hooks(self._request.module, with_parameters=False)
+        return self._request.may_read_alone or bool(self._group.compare(hooks=hooks))
 
     def _end_log(self, log: OperandLog, results: Results) -> None:
         request = self._request
