@@ -171,6 +171,11 @@ def collectives_begun(beside: Ledger | None) -> dict[str, int]:
     return {each.job: each.collectives for each in list(_ledgers) if each is not beside}
 
 
+def collectives_of_all_ranks() -> int:
+    """Returns how many this process has begun in the jobs that have all ranks of the launch."""
+    return sum(each.collectives for each in list(_ledgers) if each.members is None)
+
+
 class Wait:
     """One wait. Its thread calls `tick` several times per second, and then `end`."""
 

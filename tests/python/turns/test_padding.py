@@ -7,9 +7,11 @@ import os
 import pytest
 import torch
 import torch.distributed as dist
+import transformers
 from gpu.support import fully_shard
-from test_integrations import assert_same, lora
+from test_integrations import SGD, assert_same, lora, padded
 from tiny_models import tiny
+from torch.distributed.device_mesh import init_device_mesh
 from versions import needs
 
 import seqsync
@@ -80,6 +82,34 @@ def test_a_wrong_value(monkeypatch):
         _option_variables.skips_padding()
 
 
+def evaluation(folder):
+    torch.manual_seed(0)
+    rows = [{"input_ids": torch.randint(3, 90, (length,))} for length in MIXED]
+    arguments = transformers.TrainingArguments(folder, **SGD, per_device_eval_batch_size=4)
+
+    def logs(**options):
+        trainer = transformers.Trainer(tiny(), arguments, padded, eval_dataset=rows, **options)
+        return {key: x for key, x in trainer.evaluate().items() if key.endswith(("loss", "size"))}
+
+    def with_logits():
+        return logs(compute_metrics=lambda x: {"size": float(abs(x.predictions).mean())})
+
+    (expected, plain), metrics = with_flops(logs), with_logits()
+    set_variable(2)
+    actual, split = with_flops(logs)
+    assert "eval_loss" in actual and actual == pytest.approx(expected, rel=1e-5)
+    assert 0 < split < 0.6 * plain
+    assert with_logits() == pytest.approx(metrics, rel=1e-5)
+
+
+@needs("torch", "2.9", "a profile of all threads")
+@pytest.mark.thorough
+def test_an_evaluation_skips_padding_if_it_needs_only_the_loss(launch, tmp_path):
+    importlib.import_module("transformers.trainer")
+    tiny()
+    launch(evaluation, tmp_path)
+
+
 def texts(dataset):
     return dataset(text=MIXED)
 
@@ -129,13 +159,12 @@ def fused_head_with_sharded_weights():
             output.log_probs.mean().backward()
         return [p.grad.full_tensor() for p in model.parameters() if p.grad is not None]
 
-    expected = step()
+    expected, all_padded = step(), step(length=10)
     set_variable(2)
     torch.testing.assert_close(step(), expected, atol=1e-4, rtol=1e-4)
     if dist.get_world_size() > 2:
         os.environ[VARIABLE] = "1"
-        with pytest.raises(seqsync.Error, match=f"set {VARIABLE}=0"):
-            step(length=10)
+        torch.testing.assert_close(step(length=10), all_padded, atol=1e-4, rtol=1e-4)
 
 
 @needs("trl", "1.20", "the fused head")
@@ -144,3 +173,37 @@ def fused_head_with_sharded_weights():
 def test_no_group_starts_again_alone_under_fsdp(launch, workers):
     importlib.import_module("trl.trainer.utils")
     launch(fused_head_with_sharded_weights, workers=workers)
+
+
+def trainer_with_sharded_weights(folder):
+    def step(padded_ranks, mesh=None):
+        model = tiny(num_hidden_layers=3)
+        model.model.layers[1].mlp.act_fn = torch.nn.Softmax(1)  # library code that reads padding
+        trainer = transformers.Trainer(model, transformers.TrainingArguments(folder, **SGD))
+        # seqsync finds a trainer at its first use, and `train` has no FSDP on CPUs.
+        trainer.evaluate([{name: x[0] for name, x in batch(8).items()}])
+        trainer.current_gradient_accumulation_steps = 1
+        for module in (*model.model.layers, model):
+            fully_shard(module, mesh=mesh)
+        for _ in range(2):
+            trainer.training_step(model, batch(60, 5 if dist.get_rank() in padded_ranks else 60))
+        return [p.grad.full_tensor() for p in model.parameters()]
+
+    within_groups = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+    restarting = (range(4),), ([0], within_groups)
+    expected = [step(*options) for options in restarting]
+    set_variable(2)
+    torch.testing.assert_close([step(*options) for options in restarting], expected)
+    # The other group waits for weights until the processes of the first have ended.
+    with pytest.raises((seqsync.Error, RuntimeError)) as error:
+        step([0])
+    return str(error.value)
+
+
+@needs("torch", "2.6", "FSDP2 on CPUs")
+@pytest.mark.thorough
+def test_under_fsdp_the_groups_of_a_trainer_start_again_together_or_raise(launch, tmp_path):
+    importlib.import_module("transformers.trainer")
+    tiny()
+    errors = launch(trainer_with_sharded_weights, tmp_path, workers=4)
+    assert all(f"set {VARIABLE}=0" in text for text in errors[:2])

@@ -687,6 +687,24 @@ def fsdp_groups(root: nn.Module) -> list[Any]:
     return [group for _, group in _fsdp_groups(root)]
 
 
+def save_fsdp_phases(root: nn.Module) -> Callable[[], None]:
+    """Returns a function that makes FSDP2 forget the forward passes that were interrupted since.
+
+    Such a module would get no backward hook in its next pass, and reduce its gradients last.
+    """
+    holders: list[Any] = []
+    with private_names.FSDP.reading():
+        for module, group in _fsdp_groups(root):
+            holders += [group, cast(Any, module)._get_fsdp_state()]
+        phases = [(holder, holder._training_state) for holder in holders]
+
+    def restore() -> None:
+        for holder, phase in phases:
+            holder._training_state = phase
+
+    return restore
+
+
 def fsdp_parameters(root: nn.Module) -> Iterator[FsdpParameter]:
     for module, group in _fsdp_groups(root):
         with private_names.FSDP.reading():
@@ -819,12 +837,17 @@ def name_of_group(arguments: Iterable[object]) -> str | None:
 is_background_group: dict[str, bool] = {}
 
 
-def collectives_begun() -> dict[str, int]:
-    """Their number in each process group of Gloo or NCCL that this rank's script is a member of."""
+def collectives_begun(beyond: range | None = None) -> dict[str, int]:
+    """Their number in each process group of Gloo or NCCL that this rank's script is a member of.
+
+    With `beyond`, only the groups count that have a rank outside that range.
+    """
     counts = {}
     if torch.distributed.is_available():
         for group, name in list(torch.distributed.distributed_c10d._world.pg_names.items()):
             if type(group) is torch.distributed.ProcessGroup and not is_background_group.get(name):
+                if beyond and set(torch.distributed.get_process_group_ranks(group)) <= set(beyond):
+                    continue
                 with contextlib.suppress(RuntimeError):  # another backend does not count
                     counts[f"group {name}"] = cast(Any, group)._get_sequence_number_for_group()
     return counts

@@ -190,8 +190,9 @@ FSDP = Feature(
     "a split model with fully_shard",
     attributes={
         "torch.distributed.fsdp._fully_shard._fully_shard": "_get_fsdp_state",
-        "torch.distributed.fsdp._fully_shard._fsdp_state": "_fsdp_param_groups|_fsdp_param_group",
-        "torch.distributed.fsdp._fully_shard._fsdp_param_group": "fsdp_params",
+        "torch.distributed.fsdp._fully_shard._fsdp_state": """
+            _fsdp_param_groups|_fsdp_param_group _training_state""",
+        "torch.distributed.fsdp._fully_shard._fsdp_param_group": "_training_state fsdp_params",
         "torch.distributed.fsdp._fully_shard._fsdp_param": """
             _module_info _unsharded_param mesh_info sharded_param""",
     },

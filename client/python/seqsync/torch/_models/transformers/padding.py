@@ -99,6 +99,7 @@ def run(
     flops = call.flops.copy()
     logged = operand_log.active.log.entries if operand_log.active.log else []
     earlier_operators = len(logged)
+    why_no_restart = _begin_attempt(call)
     try:
         outputs = yield from forward(treatment)
         caller_may_read = treatment is Treatment.SKIP_ALL and not hints.labels
@@ -108,16 +109,23 @@ def run(
         del outputs
     except NeedsPadding:
         pass  # leaving this block frees the activations
-    if running.turn and _option_variables.skips_padding() and _gathers_from_other_groups(call):
+    if reason := why_no_restart():
         raise UnsupportedError(
-            f"{type(model).__name__} reads its padding, and cannot start again while several "
-            f"groups share its weights; set {_option_variables.SKIP_PADDING}=0"
+            f"{type(model).__name__} reads its padding, and cannot start again without the other "
+            f"groups that share its weights ({reason}); set {_option_variables.SKIP_PADDING}=0"
         )
     _histories[model].readers.add(_kind_of_call(model, inputs))
     snapshot.restore()
     call.flops = flops
     del logged[earlier_operators:]  # a repeat of the call will need no restart
     return (yield from forward(Treatment.READ))
+
+
+def _begin_attempt(call: SplitCall) -> Callable[[], str | None]:
+    """Returns a function that says why the other groups rule out a second start, if they do."""
+    if call.runtime.begin_attempt and _gathers_from_other_groups(call):
+        return call.runtime.begin_attempt(call.group.size)
+    return lambda: None
 
 
 def _for_caller(call: SplitCall, hints: Hints, outputs: object) -> object:
@@ -320,6 +328,7 @@ class _SavedValues:
             self._watch(name, local_template(x) if type(x) is Sharded else x)
         device = _compute_device([*tensors.values(), *model.parameters()])
         self._restore_streams = streams.snapshot(device)
+        self._restore_fsdp = compat.save_fsdp_phases(model)
         for module in model.modules():
             if compat.buffers_of(module):
                 self._save(module)
@@ -347,6 +356,7 @@ class _SavedValues:
                     "it computes the padding"
                 )
         self._restore_streams()
+        self._restore_fsdp()
         for table, entries in self._tables:
             table.update(entries)
         for buffer, value in self._buffers:

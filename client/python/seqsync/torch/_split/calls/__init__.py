@@ -8,6 +8,7 @@ A call passes through these files in order:
     routes.py       runs it in turns, whole, or as the script's code
     rule.py         says whether it waits for the other ranks, or is offered to them
     offers.py       finds out whether all ranks make an offered call
+    restarts.py     finds out whether all groups start a forward pass again
     obstacles.py    says what keeps it from taking turns
     parts.py        lists the modules inside it that may take them instead
     beginning.py    has the ranks agree on the call, and on the order of its turns

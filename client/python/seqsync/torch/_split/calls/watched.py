@@ -27,7 +27,7 @@ from seqsync.torch._models.turns.adapter import TurnAdapter, adapters_for
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.local_gradients import LocalGradients, warn_of_mixed_reading
 from seqsync.torch._split.backward.reducers import Reducer
-from seqsync.torch._split.calls import offers
+from seqsync.torch._split.calls import offers, restarts
 from seqsync.torch._split.calls.obstacles import ShownObstacles
 from seqsync.torch._split.short.awaiting import AwaitingCalls
 from seqsync.torch._split.short.limits import Limits
@@ -196,6 +196,7 @@ class WatchedModel:
             adapter.keep_graphs_whole()
         self.adapter = adapter
         self.runtime.jobs.has_independent_groups = True
+        self.runtime.begin_attempt = restarts.begin_attempt
         self.holds = HoldTimes(self.runtime.device)
         holding.install()
 
