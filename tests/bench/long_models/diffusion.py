@@ -9,7 +9,7 @@ import inspect
 import torch
 from diffusers.models import embeddings
 from model_sweep import catalogue
-from model_sweep.diffusion import grid
+from model_sweep.diffusion import CAMERA, grid
 from torch import arange, full, ones, randn, tensor
 
 ROWS, COLUMNS = 32, 48
@@ -82,6 +82,42 @@ def kandinsky(n, channels=4):
     positions = [arange(n), arange(ROWS), arange(COLUMNS)]
     states = video(n, channels).movedim(1, -1)
     return given(states, 3584, visual_rope_pos=positions, text_rope_pos=arange(WORDS))
+
+
+def speech_to_video(n):
+    memory = [(24, 4), (4, 2), (2, 1)]  # frames, and the factor by which their patches are larger
+    return kandinsky(n, 16) | dict(
+        audio_hidden_states=randn(1, 8 * n, 3584),
+        audio_rope_pos=arange(8 * n) // 8,
+        reference_hidden_states=video(1).movedim(1, -1),
+        reference_rope_pos=[tensor([40]), arange(ROWS), arange(COLUMNS)],
+        memory_hidden_states=[video(frames).movedim(1, -1) for frames, _ in memory],
+        memory_rope_pos=[[arange(x // k) for x in (frames, ROWS, COLUMNS)] for frames, k in memory],
+    )
+
+
+def sana_world(n):
+    return dict(
+        hidden_states=video(n, 128, 1),
+        encoder_hidden_states=text(2304)[None],
+        timestep=full((1, 1, n), 0.7),
+        chunk_plucker=video(n, 48, 1),
+        camera_conditions=tensor(CAMERA.tolist()).repeat(1, n, 1),
+    )
+
+
+def wan_animate_2(n):
+    from diffusers.models.transformers.transformer_wan_animate_2 import WanAnimate2KVCache
+
+    return dict(
+        hidden_states=list(video(n)),
+        condition_latents=list(video(n, 20)),
+        encoder_hidden_states=list(text(4096)),
+        kv_cache=WanAnimate2KVCache(DEPTHS["num_layers"]),
+        kv_cache_mode="extract",
+        seq_len=n * FRAME,
+        offset_grid_sizes=tensor([[n, ROWS, COLUMNS]]),
+    )
 
 
 def minimax(n):
@@ -171,6 +207,12 @@ RECIPES = {
     "WanAnimate": (dict(image_dim=None, inject_face_latents_blocks=2), lambda n: given(
         video(n, 36), pose_hidden_states=video(n - 1),
         face_pixel_values=randn(1, 3, 4 * n - 7, 512, 512))),
+    "WanAnimate2": (dict(use_img_emb=False), wan_animate_2),
+    "KandinskyS2V": (dict(audio_inject_layers=(0,)), speech_to_video),
+    "SanaWM": (dict(softmax_every_n=2, chunk_plucker_post_attn_blocks=2), sana_world),
+    "SanaWMLTX2Refiner": ({}, lambda n: given(
+        rows(n, 128), 3840, timestep=full((1, n * FRAME), 700.0),
+        video_rotary_emb=(rows(n, 4096), rows(n, 4096)))),
     "StableAudioDiT": ({}, stable_audio),
     "AceStep": ({}, lambda n: given(
         rows(n, 64), 2048, context_latents=rows(n, 128), timestep_r=tensor([0.2]))),
@@ -178,6 +220,12 @@ RECIPES = {
         rows(n, 64), 768, latent_cond=rows(n, 64), attention_mask=ones(1, n * FRAME) > 0)),
     "MiniMaxMusic3": ({}, lambda n: dict(
         hidden_states=rows(n, 128).mT, encoder_hidden_states=rows(n, 2048))),
+    # Each frame of sound is a sample, whose tokens are its 8 codebooks.
+    "MiniMaxMusic3RVQDepthDecoder": ({}, lambda n: dict(
+        inputs_embeds=rows(n, 4096).view(-1, 8, 4096))),
+    "T5FilmDecoder": (dict(targets_length=FRAMES * FRAME), lambda n: dict(
+        encodings_and_masks=[(text(768), text_mask().float())], decoder_input_tokens=rows(n, 128),
+        decoder_noise_time=tensor([0.7]))),
     "StableAudio3DiT": ({}, lambda n: given(
         rows(n, 256).mT, 768, global_hidden_states=randn(1, 768), local_add_cond=rows(n, 257).mT)),
 }

@@ -12,8 +12,6 @@ from torch.utils._pytree import tree_map_only
 from turns.support import set_variable
 
 import seqsync.torch
-from seqsync.torch._core import readings
-from seqsync.torch._transport import memory
 
 
 def measure(build, inputs, folder, deadline):
@@ -29,23 +27,12 @@ def measure(build, inputs, folder, deadline):
     _step(model, inputs, 4)
     plain = torch.cuda.max_memory_allocated() - weights
 
-    _skip_large_checksums()
     set_variable(2)
     wrapped = torch.nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
     weights = torch.cuda.memory_allocated()
     _, few, many = (_step(wrapped, inputs, quarters) for quarters in (1, 1, 4))
     split = torch.cuda.max_memory_allocated() - weights
     return {"plain": plain, "split": split, "collectives": [few, many], **_explanation(model)}
-
-
-def _skip_large_checksums():
-    """The mock would compute them on the CPU, which takes most of the sweep's time."""
-    original = memory.checksum_on_device
-
-    def checksum(x):
-        return original(x.new_zeros(1) if x.nbytes > 2**16 else x)
-
-    memory.checksum_on_device = readings.checksum_on_device = checksum
 
 
 def _step(model, inputs, quarters):

@@ -14,8 +14,9 @@ from suite import gpu_ranks
 FAMILIES = "video diffusion", "audio diffusion", "speech", "vision-language"
 LARGEST_SHARE = 0.7  # of the plain peak
 LARGEST_GROWTH = 1.5  # of the collectives, at four times the length
+LONGEST_INDEX = 400_000  # more than a case has tokens, but less than large checksums have
 IMPORTS = "seqsync.torch._split.calls.watching", "seqsync.torch._models.transformers.family"
-SETTINGS = mock_gpu.settings(without_values=1, memory_mib=400_000)
+SETTINGS = mock_gpu.settings(without_values=1, memory_mib=400_000, longest_index=LONGEST_INDEX)
 
 
 def run(name, source, deadline):
