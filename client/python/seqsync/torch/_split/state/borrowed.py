@@ -33,7 +33,7 @@ class LateTransfers:
         return LazyTensor.of(_Borrowed(self, source, geometry, device), geometry, device)
 
 
-class StandIns:
+class BorrowedTensors:
     """Follows the stand-ins among the `tensors` of a pass, since the model may write to them."""
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:

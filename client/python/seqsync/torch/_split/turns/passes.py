@@ -43,7 +43,7 @@ from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.tokens import sizes_of
-from seqsync.torch._split.state.borrowed import LateTransfers, LateWrite, StandIns
+from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers, LateWrite
 from seqsync.torch._split.state.large.lending import Lender
 from seqsync.torch._split.turns import new_memory, writes
 from seqsync.torch._split.turns.operands import Operands
@@ -69,7 +69,7 @@ class ForwardResult(NamedTuple):
     state: View
     streams: list[Any]
     late_writes: list[LateWrite]
-    passed_on: dict[int, int]  # see `StandIns`
+    passed_on: dict[int, int]  # see `BorrowedTensors`
 
 
 class Passes:
@@ -219,7 +219,7 @@ class Passes:
         random_states, lent = state.unpack()
         view, copies = request.state.view_of(lent, self.is_own, device)
         watch = _Copies(copies | containers_in(inputs), arguments.tensors)
-        borrowed = StandIns(state.tensors)
+        borrowed = BorrowedTensors(state.tensors)
         if borrowed and self._may_read_alone():
             borrowed.receive_all()
 

@@ -28,7 +28,7 @@ from seqsync.torch._split.outputs.caches import UnaskedCache
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short import head
 from seqsync.torch._split.short.planner import TurnPlan
-from seqsync.torch._split.state.borrowed import LateTransfers, StandIns
+from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers
 from seqsync.torch._split.turns import other_draws, threads
 from seqsync.torch._split.turns.passes import ForwardResult, Graph, Passes
 from seqsync.torch._split.turns.request import Request
@@ -102,7 +102,7 @@ class WholePasses(Passes):
         transfers = LateTransfers(self._runtime.group, self._shortest)
         transfers.are_possible = True
         parts = self._request.receive(self._shortest, transfers.stand_in)
-        StandIns([x for part in parts for x in part.tensors]).receive_all()
+        BorrowedTensors([x for part in parts for x in part.tensors]).receive_all()
         return parts
 
     def _call(self, inputs: dict[str, Any], pickled_bytes: int) -> object:
