@@ -3,7 +3,11 @@
 These are the few loops that run for every commit. test_loops.py has all of them, in the shares.
 """
 
+import os
+from unittest import mock
+
 import pytest
+import torch
 from turns.support import launch as launch
 from turns.support import with_deepspeed as with_deepspeed
 from versions import needs
@@ -61,3 +65,31 @@ def partitions_of_gradients(job):
 def test_turns_need_no_second_partition_in_zero_2(launch, with_deepspeed):
     for _, [(split, plain, _)] in launch(compare, 2, [("ZeRO-2", partitions_of_gradients)]):
         assert split["partitions"] == plain["partitions"] == 3
+
+
+@mock.patch.dict(os.environ, SEQSYNC_SPLIT_CALLS="all", SEQSYNC_SPLIT_ABOVE="0")
+def calls_without_gradients(job):
+    """ZeRO-3 keeps no weight here and prefetches one, which at the end is for the backward pass."""
+    zero = {"stage": 3, "reduce_bucket_size": 10000, "sub_group_size": 10000}
+    zero |= {"stage3_param_persistence_threshold": 0, "stage3_prefetch_bucket_size": 1}
+    engine = job.wrap(zero_optimization=zero | {"stage3_max_reuse_distance": 0})
+
+    def loss_of(x, _):
+        return error(engine(x), 1)
+
+    job.train(engine, loss_of)
+    for model in (engine, engine.module):  # Trainer validates with the latter
+        loss = loss_of(job.batch(), 0)
+        with torch.no_grad():
+            job.log.append(model(job.batch(300)).mean().item())
+        states = {p.ds_status.name for p in engine.parameters()}
+        assert ("INFLIGHT" in states) == (not os.environ.get("SEQSYNC_SPLIT"))
+        job.backward(loss, engine)
+        job.step(engine)
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.xdist_group("frameworks")
+def test_validation_leaves_no_prefetched_weights(launch, with_deepspeed):
+    launch(compare, 2, [("ZeRO-3", calls_without_gradients)])

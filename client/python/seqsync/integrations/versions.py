@@ -63,6 +63,11 @@ FRAMEWORKS = {
             "deepspeed.runtime.engine": "_running_engine_backward backward_inner_timers "
             "backward_reduce_timers backward_timers basic_optimizer dp_world_size "
             "enable_backward_allreduce engine_timers",
+            "deepspeed.runtime.zero.parameter_offload": "param_coordinator",
+            "deepspeed.runtime.zero.partitioned_param_coordinator": (
+                "_clean_inflight_param_registry"
+            ),
+            "deepspeed.runtime.zero.stage3": "parameter_offload",
             "deepspeed.runtime.zero.stage_1_and_2": "gradient_accumulation_steps micro_step_id",
             "deepspeed.utils.z3_leaf_module": "_z3_leaf",
         },

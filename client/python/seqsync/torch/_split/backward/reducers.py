@@ -97,6 +97,9 @@ class Reducer:
     def before_return(self) -> None:
         """Notes the wrapper's state just before a call in turns returns to the script."""
 
+    def end_without_gradients(self) -> None:
+        """Follows the last of several turns, in a call of the whole model without gradients."""
+
     def begin(self, outside: dict[Node, Tensor]) -> None:
         """Prepares for the script's backward pass.
 
@@ -294,6 +297,17 @@ class DeepSpeedReducer(Reducer):
         engine: Any = self._engine()
         if not engine.zero_optimization_partition_weights():
             self._micro_step = getattr(engine.optimizer, "micro_step_id", None)
+
+    def end_without_gradients(self) -> None:
+        """Frees the weights that ZeRO-3 has prefetched for a backward pass, as its next call would.
+
+        A later turn finds some weights gathered, and so prefetches further than one plain call.
+        """
+        optimizer = getattr(self._engine(), "optimizer", None)  # the model may outlive its engine
+        offload = getattr(optimizer, "parameter_offload", None)
+        coordinator = getattr(offload, "param_coordinator", None)
+        if release := getattr(coordinator, "_clean_inflight_param_registry", None):
+            release()
 
     def begin(self, outside: dict[Node, Tensor]) -> None:
         engine: Any = self._engine()

@@ -180,6 +180,8 @@ class CallInTurns:
         with other_draws.diverted():
             value, is_differentiable = self._run()
         if not self._request.has_gradients:
+            if self._request.module is self.model.module and len(self._turns) > 1:
+                self.model.reducer.end_without_gradients()
             return value
         if self.is_optional:
             self.state.move_to(Phase.RELEASED)
