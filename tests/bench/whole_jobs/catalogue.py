@@ -19,7 +19,8 @@ RECIPES = {
     "fsdp2": Recipe("fsdp2", "tokens", 131072, 36, shards_weights=True),
     "zero3": Recipe("zero3", "tokens", 131072, 36, shards_weights=True),
     "qwen3-vl": Recipe("qwen_vl", "frames", 192, 36, (3, 4)),
-    "qwen2.5-vl": Recipe("qwen_vl", "frames", 192, 28, arguments=("--version=2.5",)),
+    # The mock computes the values of each small window, so a long plain job takes minutes.
+    "qwen2.5-vl": Recipe("qwen_vl", "frames", 32, 28, arguments=("--version=2.5",)),
     "wan": Recipe("wan", "latent frames", 16, 40),
     "hunyuan": Recipe("hunyuan", "latent frames", 32, 60, (3, 6)),
     "speech": Recipe("speech", "seconds", 1200, 24),

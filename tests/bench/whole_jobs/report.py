@@ -11,10 +11,7 @@ SHARE_POINTS = 10  # by which seqsync's report may differ from the allocator
 EXCESS_GIB = 0.1  # for seqsync's buffers, in a phase that splitting cannot lower
 SCALING_PERCENT = 5
 # The figures of the rows that miss their goals. tests/bench/README.md has the causes.
-REACHED = {
-    "zero3 on 2: peak above plain, worst phase": 0.884,
-    "zero3 on 2: error of that report": 46.8,
-}
+REACHED = {}
 
 METHOD = f"""\
 No GPU has run these jobs. They ran on mock GPUs at their real widths, without values.
