@@ -24,7 +24,7 @@ from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.module_tree import is_trainable, listed_modules
 from seqsync.torch._models.record import StepRecord
 from seqsync.torch._models.report import Report, describe_link
-from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.lone_reads.reads import Reads
 
@@ -114,8 +114,9 @@ class AdapterState:
             return
         self.is_explained = True
         if self.context.runtime.everyone.rank == 0:
-            print(f"seqsync: the first training step of {type(self.context.module).__name__}")
-            self.explain()
+            with patched(running, "turn", None):  # or another rank's turn would drop the text
+                print(f"seqsync: the first training step of {type(self.context.module).__name__}")
+                self.explain()
 
     def warn_once(self, text: str, trains: bool = False) -> None:
         """Warns of a training call. `trains` says that it has a graph, as a frozen model may."""
