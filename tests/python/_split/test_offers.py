@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import dataclasses
+import functools
 import io
 import logging
 import os
@@ -656,9 +657,18 @@ def hooks_in_zero(job):
     job.log += norms
 
 
+@expecting(whole=True, warning="the hook on last.weight would see partial gradients")
+def function_of_pytorch_as_a_hook(job):
+    engine = job.wrap(gradient_clipping=0)
+    clip = functools.partial(nn.utils.clip_grad_value_, clip_value=0.01)
+    engine.module.last.weight.register_post_accumulate_grad_hook(clip)
+    train(job, engine)
+
+
 @thorough
 def test_hooks_on_weights_under_zero(launch, with_deepspeed):
-    launch(compare_all_lengths, [("ZeRO-1", hooks_in_zero), ("ZeRO-2", hooks_in_zero)])
+    cases = [("ZeRO-1", hooks_in_zero), ("ZeRO-2", hooks_in_zero)]
+    launch(compare_all_lengths, [*cases, ("ZeRO-1", function_of_pytorch_as_a_hook)])
 
 
 class ReturningWeight(Net):

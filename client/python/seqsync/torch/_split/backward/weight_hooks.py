@@ -25,7 +25,7 @@ from seqsync.torch._models.hooks import is_of_script
 from seqsync.torch._split.backward import parking
 from seqsync.torch._split.backward.parking import ParkedGradients
 
-_ZERO = "seqsync.", "deepspeed.", "colossalai.", "torch.", "peft."
+_ZERO = "seqsync.", "deepspeed.", "colossalai."  # any other function was chosen by the script
 _with_kept_gradient = WeakIdKeyDictionary()  # the weights whose hooks have left them one; a set
 
 
