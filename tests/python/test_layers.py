@@ -142,7 +142,7 @@ def import_faults(module, tree):
         elif (
             name != target
             and within(module, "torch")
-            and not within(target, "errors", "_packages", "_patches")
+            and not within(target, "errors", "_extensions", "_packages", "_patches")
         ):
             layer = next(layer for layer in IMPORTS if within(module, layer))
             own = ".".join(layer.split(".")[:2])
@@ -158,7 +158,14 @@ def import_faults(module, tree):
                 if folder(folder(target)) != folder(module):
                     yield f"imports the private name {name}"
         elif name != target and within(module, "integrations"):
-            allowed = ["errors", "_option_variables", "_packages", "_patches", "integrations"]
+            allowed = [
+                "errors",
+                "_extensions",
+                "_option_variables",
+                "_packages",
+                "_patches",
+                "integrations",
+            ]
             if within(module, "integrations.turns"):  # it tells the turns what a framework does
                 allowed += ["torch._split", "torch._core.streams"]
             if not (target == "torch" or within(target, *allowed)):

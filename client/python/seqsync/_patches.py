@@ -353,8 +353,8 @@ def tensor_methods(
         yield
 
 
-def data_assignment(check: Callable[[Any, Any], None]) -> None:
-    """Calls `check(x, y)` before each `x.data = y`, which skips `__torch_function__` of `y`."""
+def data_assignment(adapt: Callable[[Any, Any], Any], uncompiled: Function) -> None:
+    """Has `x.data = y` assign `adapt(x, y)`, since it skips `__torch_function__` of `y`."""
     tensor_class = sys.modules["torch"].Tensor
     original = tensor_class.data
 
@@ -362,10 +362,9 @@ def data_assignment(check: Callable[[Any, Any], None]) -> None:
         return original.__get__(x)
 
     def assign(x: object, value: object) -> None:
-        check(x, value)
-        original.__set__(x, value)
+        original.__set__(x, adapt(x, value))
 
-    tensor_class.data = property(data, assign)
+    tensor_class.data = property(uncompiled(data), uncompiled(assign))
 
 
 def weight_attribute(

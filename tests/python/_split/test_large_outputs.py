@@ -12,6 +12,7 @@ import pytest
 import safetensors.torch
 import torch
 import torch.distributed as dist
+import torch.utils.cpp_extension
 from gpu.test_turns_in_call import compare_on_gpus
 from torch import nn
 from torch.utils.checkpoint import checkpoint
@@ -48,7 +49,7 @@ class Layer(nn.Module):
         if self.memory in ("read", "written") and self.history:
             y = y + 0.1 * (y * self.history[0]).tanh() + self.history[-1].mean(1, True)
         if self.memory:
-            self.history = [*self.history[-1:], y.detach().clone()]
+            self.history = [*self.history[-1:], y.detach()]
         return y
 
 
@@ -141,11 +142,7 @@ class NeedsMemory(torch.autograd.Function):
 
 
 def native_code(x):
-    """Nothing announces its read. So it is refused, with a remedy that works."""
-    if os.environ.get("SEQSYNC_SPLIT"):
-        with pytest.raises(RuntimeError, match=r"Pass x\.contiguous\(\)"):
-            torch.utils.dlpack.to_dlpack(x)
-    return torch.from_dlpack(torch.utils.dlpack.to_dlpack(x.contiguous()))
+    return torch.from_dlpack(torch.utils.dlpack.to_dlpack(x))
 
 
 def saved(x):
@@ -177,8 +174,8 @@ def on_two_streams(x):
 
 def as_data(x):
     y = x.new_zeros(1)
-    y.data = x.data
-    return y
+    y.data = x
+    return y + torch.compile(lambda y: y.data + 1, backend="aot_eager")(y)
 
 
 def summed(x):
@@ -202,7 +199,7 @@ READERS = [
     saved,
     as_data,
     copy.deepcopy,
-    lambda x: NeedsMemory.apply(x),
+    NeedsMemory.apply,
     native_code,
     torch.from_dlpack,
     torch.vmap(torch.sum),
@@ -314,6 +311,70 @@ def test_habits_on_three_ranks(launch):
 @pytest.mark.oldest
 def test_readers(launch):
     launch(with_small_limits, compare, 2, [("DDP", readers), ("DDP", loss_in_a_full_graph)])
+
+
+EXTENSION = """
+#include <ATen/core/Tensor.h>
+#include <torch/csrc/utils/pybind.h>
+
+float second(at::Tensor x) { return x.data_ptr<float>()[1]; }
+struct Reader {};
+
+PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
+    m.def("second", &second);
+    m.def_submodule("lists").def("fill", [](std::vector<at::Tensor> xs) {
+        return xs[0].data_ptr<float>()[1] = 50;
+    });
+    py::class_<Reader>(m, "Reader").def(py::init<>()).def("second", [](Reader &, at::Tensor x) {
+        return second(x);
+    });
+}
+"""
+
+
+def read_with_an_extension(folder):
+    set_variable(2)
+    source = str(folder / "reader.cpp")
+    extension = torch.utils.cpp_extension.load("reader", [source], build_directory=str(folder))
+
+    class Loss:
+        alias = extension.second
+
+    def compiled(x):
+        return torch.compile(lambda x: extension.second(x), backend="aot_eager")(x)
+
+    reads = Loss().alias, extension.Reader().second, lambda x: extension.lists.fill([x]), compiled
+    model = nn.parallel.DistributedDataParallel(Net(layers=len(reads)))
+    loss = model(torch.randn(1, 70, WIDTH))[0].mean()
+    for read, block in zip(reads, model.module.blocks, strict=True):
+        assert_lazy(block.map)
+        assert read(block.map) == block.map[0, 0, 0, 1]
+    loss.backward()
+
+
+@thorough
+def test_a_cpp_extension_reads_and_writes_them(launch, tmp_path):
+    (tmp_path / "reader.cpp").write_text(EXTENSION)
+    launch(with_small_limits, read_with_an_extension, tmp_path)
+
+
+class KeepingAView(Net):
+    def forward(self, x):
+        y = 2 * super().forward(x)[0]
+        self.view = y.detach()[:, 3:]
+        return y
+
+
+def write_to_the_base_of_a_view(job):
+    model = job.wrap(KeepingAView)
+    job.backward(model(job.batch()).add_(5).square().mean(), model)
+    note(job, job.nets[0].view)
+    job.step(model)
+
+
+@thorough
+def test_a_detached_view_shares_its_memory(launch):
+    launch(compare, 2, [("DDP", write_to_the_base_of_a_view)])
 
 
 @thorough

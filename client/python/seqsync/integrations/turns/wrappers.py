@@ -9,7 +9,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from seqsync import _patches
+from seqsync import _extensions, _patches
 from seqsync.errors import warn
 from seqsync.integrations import versions
 from seqsync.integrations.turns.session import SplitRun
@@ -60,6 +60,7 @@ class Wrappers:
         _patches.after_import("torch", self._patch_torch)
 
     def _patch_torch(self, torch: Any) -> None:
+        _extensions.install(torch)
         _patches.new_modules(self._session.note_module)
         _patches.framework_methods(torch, {"compile": self.compile})
 

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakTensorKeyDictionary
 
 from seqsync.errors import warn
 from seqsync.torch._core.consistency.descriptions import warn_of_hidden_data
@@ -30,9 +31,11 @@ from seqsync.torch._sharded.logits import head
 from seqsync.torch._sharded.lone_reads import reads
 from seqsync.torch._sharded.lone_reads.after import has_few_values
 from seqsync.torch._sharded.placement import NOBODY, Split
+from seqsync.torch._sharded.semantics.views import ViewStep
 from seqsync.torch._sharded.tensor import (
     Origin,
     Sharded,
+    ViewFamily,
     current,
     defer,
     entries,
@@ -46,6 +49,18 @@ from seqsync.torch._sharded.tensor import (
 
 WHOLE_BYTES = 1 << 20  # an output up to this size is gathered, so that one rank can read it alone
 LARGE_BYTES = 16 << 20  # in a turn, an output from this size on goes to its owner alone
+
+View = tuple[ViewFamily, tuple[ViewStep, ...]]
+_gathered_views = (
+    WeakTensorKeyDictionary()
+)  # the `View` behind each output that a turn has gathered
+
+
+def view_behind(x: Tensor) -> View | None:
+    """Returns how the model has made the output `x` from a tensor that has views, if it has."""
+    own = (x.family, x.steps) if type(x) is Sharded and x.family else None
+    view: View | None = _gathered_views.pop(x, own)
+    return view
 
 
 def complete(
@@ -133,7 +148,10 @@ class _Converter:
             self.final_outputs.append(full)
         if _feeds_model(x) and not _has_token_axis(x):  # a plain tensor can afford the averaging
             self._call.group.average_gradient(full)
-        return _with_origin(x, full)
+        result = _with_origin(x, full)
+        if running.turn and (view := view_behind(x)):
+            _gathered_views[result] = view
+        return result
 
 
 def _has_token_axis(x: Tensor) -> bool:

@@ -477,10 +477,11 @@ def _wrapper(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Sha
     return x
 
 
-def check_data_assignment(x: Tensor, value: Tensor) -> None:
+def check_data_assignment(x: Tensor, value: Tensor) -> Tensor:
     """Without PyTorch's guard, the next use of `x` after `x.data = value` would crash."""
     if type(value) is Sharded and type(x) is not Sharded:
         raise UnsupportedError(_NO_MEMORY)
+    return value
 
 
 class _Attach(torch.autograd.Function):

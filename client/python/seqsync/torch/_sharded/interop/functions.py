@@ -61,7 +61,7 @@ def install() -> None:
     _patches.apply_aliases(lambda cls: table.rule_of(cls) or known.is_checkpoint(cls))
     _patches.checkpoint_frames(checkpoints.Recomputed, compat.raw_apply)
     if not compat.GUARDS_STORAGE:
-        _patches.data_assignment(check_data_assignment)
+        _patches.data_assignment(check_data_assignment, compat.never_begins_graph)
 
 
 def follow_checkpoints(model: nn.Module) -> None:

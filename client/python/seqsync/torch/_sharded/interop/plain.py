@@ -18,6 +18,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.tensor import (
+    Uncomputed,
     full_tensor,
     is_split,
 )
@@ -35,6 +36,8 @@ def data(x: Tensor) -> Tensor:
 def _set_data(x: Tensor, value: Tensor) -> None:
     if is_split(value):  # the gathered tensor is cached, so `x` must not share its memory
         _DATA.__set__(x, full_tensor(value).detach().clone())
+    elif isinstance(value, Uncomputed) and not isinstance(x, Uncomputed):
+        _DATA.__set__(x, value.computed())
     else:
         _DATA.__set__(x, full_tensor(value))
 

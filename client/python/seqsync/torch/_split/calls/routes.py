@@ -51,7 +51,6 @@ _NOT_OFFERED = (
     "thread"
 )
 _NOT_WORTH_OFFERING = "it has short samples or a KV cache, or is a part of a frozen model"
-_FAILED_TURN = "its turn was short of memory"
 _OWN_PARALLELISM = "if the model has its own sequence parallelism, turn that off"
 
 
@@ -415,7 +414,7 @@ class _Route:
     def _note_whole(self, reason: str) -> None:
         """Keeps the `reason`, in case that the call runs out of memory."""
         self._whole = note.whole_call(self._name, reason)
-        if reason == _FAILED_TURN:
+        if reason == failures.SHORT_OF_MEMORY:
             self._whole = self._whole._replace(remedy=note.remedy_for_turn(self._model))
 
     def _warn_if_long(self, reason: str) -> None:

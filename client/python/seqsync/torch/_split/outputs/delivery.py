@@ -24,7 +24,7 @@ from torch import Tensor
 
 from seqsync.errors import Error, warn
 from seqsync.torch._sharded.tensor import Sharded, current, filled
-from seqsync.torch._split.outputs.lazy import HOST, LazyTensor, Source
+from seqsync.torch._split.outputs.lazy import HOST, LazyTensor, Source, watch_direct_reads
 from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._transport.group import Group, linear_map
 from seqsync.torch._transport.memory import on_stream
@@ -158,6 +158,8 @@ class Deliveries:
                     f"even unread outputs whole, such as {next(iter(self._names.values()))}"
                 )
             self._names.clear()
+        if self._names:
+            watch_direct_reads()
         for i, route in self.routes.items():
             if route.is_own:
                 tensors[i] = self._for_script(i).requires_grad_(tensors[i].requires_grad)

@@ -27,6 +27,7 @@ from seqsync.torch._sharded.logits.formula import Formula
 from seqsync.torch._sharded.logits.sizes import VOCABULARY
 from seqsync.torch._sharded.tensor import Sharded, current, full_tensor, is_split
 from seqsync.torch._split.outputs import logits
+from seqsync.torch._split.outputs.aliases import find_aliases
 from seqsync.torch._split.outputs.caches import is_cache
 from seqsync.torch._split.outputs.delivery import Deliveries
 from seqsync.torch._split.outputs.inner_outputs import GradientTap, InnerOutputs, find_inner, tap_of
@@ -76,6 +77,7 @@ class Results:
             parts = [(x, *_parts_of_logits(x)) for x in packed.tensors]
             sources = [operands[0] if operands else _source_of(x) for x, _, operands in parts]
             self._are_inner = find_inner(sources)
+            self._aliases = find_aliases(packed.tensors)
             main = _main_outputs(value, itertools.compress(packed.tensors, self._are_inner))
             self._add_all(parts, main, names)
             others = [(i, x) for i, x in enumerate(packed.tensors) if not self._heads[i]]
@@ -130,6 +132,8 @@ class Results:
                 restored.append(logits.defer(formula, [operands[key] for key in keys]))
             else:
                 restored.append(next(remaining))
+        for alias in self._aliases:
+            alias.restore(restored)
         for position in self._retaining:
             restored[position].retain_grad()
         inner = itertools.compress(enumerate(restored), self._are_inner)

@@ -38,7 +38,7 @@ class BorrowedTensors:
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._tensors = {i: x for i, x in enumerate(tensors) if isinstance(x, LazyTensor)}
-        self._before = {i: (x.memory, x.grad_fn) for i, x in self._tensors.items()}
+        self._before = {i: (x.detach(), x.grad_fn) for i, x in self._tensors.items()}
 
     def __bool__(self) -> bool:
         return bool(self._tensors)
@@ -57,14 +57,17 @@ class BorrowedTensors:
         """Returns those that have got memory. No counter would show a write through `.data`."""
         found = []
         for i, x in self._tensors.items():
-            memory, node = self._before[i]
+            alias, node = self._before[i]
+            assert isinstance(alias, LazyTensor)
             if x.grad_fn is not node:
                 raise UnsupportedError(
                     "the model has changed a large result of an earlier call in place, with a "
                     "gradient; assign a new tensor instead"
                 )
-            if isinstance(x.memory.values, Tensor):
-                found.append(LateWrite(i, x.data, x.memory is memory))
+            if isinstance(alias.memory.values, Tensor):
+                found.append(LateWrite(i, alias.data, is_in_place=True))
+            if x.memory is not alias.memory:
+                found.append(LateWrite(i, x.data, is_in_place=False))
         return found
 
 

@@ -29,6 +29,7 @@ from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
 from seqsync.torch._split.phases import CallState
 from seqsync.torch._split.short.planner import TurnPlan
 
+SHORT_OF_MEMORY = "its turn was short of memory"
 _LOST = "WORKER_LOST", "PEER_LOST", "TIMEOUT"
 
 

@@ -342,7 +342,7 @@ class CallInTurns:
         self.state.move_to(Phase.NEW)
         try:
             if rank in errors and self._request.is_unknown and self.model.can_restart():
-                raise ObstacleError("its turn was short of memory", Inside.NOTHING)
+                raise ObstacleError(failures.SHORT_OF_MEMORY, Inside.NOTHING)
             if rank in errors:
                 raise errors[rank]
             raise failures.OtherBatchFailed(*errors.popitem()[1].args)
