@@ -30,6 +30,8 @@
 #include <zmq.h>
 
 #define STATUS_INTERVAL_MS 1000
+#define DRAIN_INTERVAL_MS 10
+#define STOP_NS (30000 * LOOP_NS_PER_MS) /* that systemd is to allow after the jobs have paused */
 #define ZMQ_SOCKETS 65535 /* 1024 nodes with 16 stripes and 2 control sockets each take 36000 */
 #define WHY_MAX 1280
 #define WAIT_RETRY_MS 250 /* while etcd keeps the daemon from starting */
@@ -50,6 +52,8 @@ struct daemon {
     struct driver *driver;
     struct signals signals;
     uv_timer_t status_timer;
+    uv_timer_t drain_timer;
+    uint64_t drain_until_ns; /* 0 before the first SIGTERM */
     uv_poll_t exit_poll;
     bool polls_exit;
     bool stopping;
@@ -288,12 +292,44 @@ static void daemon_stop(struct daemon *daemon, const char *why)
     driver_close(daemon->driver, daemon_on_closed, daemon);
 }
 
+static void daemon_on_drain(uv_timer_t *timer)
+{
+    struct daemon *daemon = timer->data;
+    const char *job = daemon->stopping ? NULL : driver_drain(daemon->driver);
+
+    if (job != NULL && loop_now_ns() < daemon->drain_until_ns) {
+        return;
+    }
+    if (job != NULL) {
+        log_msg(LOG_LEVEL_WARNING, "job %s has not paused within [timeouts] drain", job);
+    }
+    uv_timer_stop(timer);
+    daemon_stop(daemon, "SIGTERM");
+}
+
+/* Stops once the running turns have ended. A second SIGTERM stops at once. */
+static void daemon_drain(struct daemon *daemon)
+{
+    const bool is_first = daemon->drain_until_ns == 0 && !daemon->stopping;
+    const char *job = is_first ? driver_drain(daemon->driver) : NULL;
+
+    if (job == NULL) {
+        daemon_stop(daemon, "SIGTERM");
+        return;
+    }
+    log_msg(LOG_LEVEL_NOTICE, "SIGTERM: waiting up to %.0f s for job %s to end its turns",
+            (double)config.drain_ns * 1e-9, job);
+    daemon->drain_until_ns = loop_now_ns() + config.drain_ns;
+    (void)notify_extend_ns(config.drain_ns + STOP_NS);
+    uv_timer_start(&daemon->drain_timer, daemon_on_drain, DRAIN_INTERVAL_MS, DRAIN_INTERVAL_MS);
+}
+
 static void daemon_on_restart(void *ctx)
 {
     struct daemon *daemon = ctx;
 
     daemon->stopping = true;
-    daemon->restarts = true;
+    daemon->restarts = daemon->drain_until_ns == 0;
     log_msg(LOG_LEVEL_NOTICE, "the member list has changed: restarting");
     (void)notify_reloading();
     driver_close(daemon->driver, daemon_on_closed, daemon);
@@ -323,8 +359,10 @@ static void daemon_on_signal(void *ctx, int signum)
 
     switch (signum) {
     case SIGTERM:
+        daemon_drain(daemon);
+        return;
     case SIGINT:
-        daemon_stop(daemon, signum == SIGTERM ? "SIGTERM" : "SIGINT");
+        daemon_stop(daemon, "SIGINT");
         return;
     case SIGHUP:
         log_msg(LOG_LEVEL_NOTICE,
@@ -551,6 +589,8 @@ static void daemon_open(struct daemon *daemon)
     }
     uv_timer_init(&daemon->loop, &daemon->status_timer);
     daemon->status_timer.data = daemon;
+    uv_timer_init(&daemon->loop, &daemon->drain_timer);
+    daemon->drain_timer.data = daemon;
     daemon->watchdog.interval_ns = notify_watchdog_interval_ns();
     const uint64_t watchdog_ms = daemon->watchdog.interval_ns / 4 / LOOP_NS_PER_MS + 1;
     const uint64_t ms = daemon->watchdog.interval_ns != 0 && watchdog_ms < STATUS_INTERVAL_MS
@@ -604,6 +644,7 @@ static int daemon_finish(struct daemon *daemon)
         handle_signals_directly();
     }
     uv_close((uv_handle_t *)&daemon->status_timer, NULL);
+    uv_close((uv_handle_t *)&daemon->drain_timer, NULL);
     if (daemon->polls_exit) {
         uv_close((uv_handle_t *)&daemon->exit_poll, NULL);
     }

@@ -204,6 +204,9 @@ const char *validate_peer_message(const Seqsync__Peer__PeerMessage *message)
     case SEQSYNC__PEER__PEER_MESSAGE__BODY_COLLECT_GO:
         return collect_go_check(message->collect_go);
     case SEQSYNC__PEER__PEER_MESSAGE__BODY_REPORTS:
+        if (message->reports->pause > 3) {
+            return "reports: unknown state of a pause";
+        }
         return message->reports->payload.len <= PAYLOAD_BYTES_MAX ? NULL
                                                                   : "reports: they are too long";
     case SEQSYNC__PEER__PEER_MESSAGE__BODY_FAIL:

@@ -5,7 +5,7 @@
 #include <seqsync/types.h>
 
 /* Between daemons, and between seqctl and a daemon. Every change to their messages raises it. */
-#define WIRE_PROTOCOL 25
+#define WIRE_PROTOCOL 26
 /*
  * Between libseqsync and its daemon: messages, batches, plans and shared memory. Raising it locks
  * out every installed library; see "Changing the worker protocol" in
@@ -19,10 +19,11 @@
 #define WIRE_FEATURE_WORKLOAD UINT64_C(4)       /* a batch may have a workload */
 #define WIRE_FEATURE_CALLS UINT64_C(8)          /* PlanCalls and CallsPlanned */
 #define WIRE_FEATURE_TURNS UINT64_C(16)         /* PlanCalls may ask for turns */
+#define WIRE_FEATURE_PAUSE UINT64_C(32)         /* PollPause and PausePolled */
 /* All that this release supports. */
 #define WIRE_WORKER_FEATURES                                                                       \
     (WIRE_FEATURE_UNKNOWN_FIELDS | WIRE_FEATURE_ELASTIC | WIRE_FEATURE_WORKLOAD |                  \
-     WIRE_FEATURE_CALLS | WIRE_FEATURE_TURNS)
+     WIRE_FEATURE_CALLS | WIRE_FEATURE_TURNS | WIRE_FEATURE_PAUSE)
 
 /* A SEQPACKET datagram, which a socket's usual buffer takes. */
 #define WIRE_WORKER_FRAME_MAX (128 * 1024)

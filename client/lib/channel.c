@@ -327,6 +327,8 @@ static const char *call_words(const Seqsync__Worker__WorkerMessage *message)
         return "reduce values of all ranks";
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_COMMIT:
         return "commit a step of all ranks";
+    case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_POLL_PAUSE:
+        return "say whether the job is to pause";
     default:
         return "lend or take back a shared buffer";
     }

@@ -1,4 +1,7 @@
-/* Joining an elastic job, which is tried until its daemon is there and its generation is formed. */
+/*
+ * Jobs that outlive a daemon. Joining an elastic job is tried until its daemon is there and its
+ * generation is formed. Any other job can ask when to pause.
+ */
 #include "client/lib/session_private.h"
 
 #include <poll.h>
@@ -102,4 +105,32 @@ int seqsync_session_reopen(struct seqsync_session **session)
 int32_t seqsync_session_seat(const struct seqsync_session *session)
 {
     return session->origin.options.rank;
+}
+
+int seqsync_pause_poll(struct seqsync_session *session, int32_t paused, int32_t *ret_asked)
+{
+    Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
+    Seqsync__Worker__PollPause request = SEQSYNC__WORKER__POLL_PAUSE__INIT;
+    Seqsync__Worker__DaemonMessage *answer;
+    int r = seqsync__check(session);
+
+    if (r != 0) {
+        return r;
+    }
+    if (ret_asked == NULL) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: ret_asked is NULL", __func__);
+    }
+    *ret_asked = 0;
+    if ((session->features & WIRE_FEATURE_PAUSE) == 0) {
+        return seqsync__poll_failure(session, 0);
+    }
+    request.paused = paused != 0;
+    message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_POLL_PAUSE;
+    message.poll_pause = &request;
+    r = seqsync__call(session, &message, SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_PAUSE_POLLED, false,
+                      &answer, NULL);
+    if (r == 0) {
+        *ret_asked = answer->pause_polled->asked;
+    }
+    return r;
 }

@@ -161,6 +161,10 @@ void convert_message_out(const struct message *message, struct convert_out *ret)
     case MESSAGE_REPORTS:
         reports_out(&message->reports, ret);
         return;
+    case MESSAGE_PAUSE:
+        reports_out(&(struct message_reports){0}, ret);
+        ret->body.reports.pause = message->pause;
+        return;
     }
     assert(false); /* a message of no kind */
 }
@@ -310,6 +314,11 @@ bool convert_message_in(const Seqsync__Peer__PeerMessage *from, struct message *
         ret->collect_go.unbalanced = from->collect_go->unbalanced;
         return true;
     case SEQSYNC__PEER__PEER_MESSAGE__BODY_REPORTS:
+        if (from->reports->pause != PAUSE_UNABLE) {
+            ret->kind = MESSAGE_PAUSE;
+            ret->pause = (enum pause_state)from->reports->pause;
+            return true;
+        }
         ret->kind = MESSAGE_REPORTS;
         ret->reports =
             (struct message_reports){.step = from->reports->step,

@@ -62,6 +62,13 @@ int driver_new(uv_loop_t *loop, void *zmq, const struct config *config, int list
 void driver_on_restart(struct driver *driver, void (*on_restart)(void *ctx), void *ctx);
 
 /*
+ * Asks the jobs that can pause to do so. Returns the name of one that has not yet, which is valid
+ * until the loop's next turn, or NULL. Call it repeatedly, and driver_close() as soon as it is
+ * NULL.
+ */
+const char *driver_drain(struct driver *driver);
+
+/*
  * Orderly shutdown: jobs end with SHUTDOWN, workers and peers are told, all sockets close.
  * @on_closed comes when that is done; what is in flight then is only what libzmq holds: call
  * zmq_ctx_term(), then driver_free().

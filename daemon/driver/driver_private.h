@@ -201,6 +201,10 @@ struct buffer *driver_buffer_find(const struct driver_worker *worker, uint32_t i
 void driver_plan_calls(struct driver *driver, struct driver_worker *worker,
                        const Seqsync__Worker__PlanCalls *message);
 
+/* driver_pause.c */
+void driver_poll_pause(struct driver *driver, struct driver_worker *worker,
+                       const Seqsync__Worker__PollPause *message);
+
 /* --- driver_collect.c --- */
 void driver_collect(struct driver *driver, struct driver_worker *worker,
                     const Seqsync__Worker__Collect *message);

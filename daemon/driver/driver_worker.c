@@ -513,6 +513,9 @@ static void worker_on_message(void *ctx, uint32_t handle, const struct worker_pe
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_ANNOUNCE:
         recv_announce(driver, worker, message->announce);
         return;
+    case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_POLL_PAUSE:
+        driver_poll_pause(driver, worker, message->poll_pause);
+        return;
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_PLAN_CALLS:
         driver_plan_calls(driver, worker, message->plan_calls);
         return;

@@ -90,6 +90,7 @@ void config_init(struct config *config, const struct config_host *host)
     config->join_ns = 60 * SECOND;
     config->step_ns = 300 * SECOND; /* a step of a long sequence takes minutes on a CPU */
     config->job_max_ns = 24 * 3600 * SECOND;
+    config->drain_ns = 300 * SECOND;
     config->peer_silence_ns = 3 * SECOND;
     config->regroup_ns = 2 * SECOND;
     config->ping_ns = SECOND / 2;

@@ -97,6 +97,7 @@ struct config {
     uint64_t join_ns;
     uint64_t step_ns;
     uint64_t job_max_ns;
+    uint64_t drain_ns;
     uint64_t peer_silence_ns;
     uint64_t regroup_ns;
     uint64_t ping_ns;

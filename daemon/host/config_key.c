@@ -42,6 +42,7 @@ const struct config_key config_keys[] = {
     {"timeouts", "step", CONFIG_KIND_DURATION, false, AT(step_ns), 100 * MS, 24 * 3600 * SECOND},
     {"timeouts", "job-max", CONFIG_KIND_DURATION, false, AT(job_max_ns), 100 * MS,
      24 * 3600 * SECOND},
+    {"timeouts", "drain", CONFIG_KIND_DURATION, false, AT(drain_ns), 10 * MS, 3600 * SECOND},
     {"timeouts", "peer-silence", CONFIG_KIND_DURATION, false, AT(peer_silence_ns), 100 * MS,
      3600 * SECOND},
     {"timeouts", "regroup", CONFIG_KIND_DURATION, false, AT(regroup_ns), 10 * MS, 3600 * SECOND},

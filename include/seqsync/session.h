@@ -182,6 +182,16 @@ int32_t seqsync_session_local_rank(
     const struct seqsync_session *session); /* place among this node's ranks */
 uint64_t seqsync_session_generation(const struct seqsync_session *session);
 
+/*
+ * Sets *@ret_asked to 1 if a daemon that the job needs wants to stop, and else to 0. From the first
+ * call on, such a daemon waits until one rank passes a @paused other than 0, or for its [timeouts]
+ * drain. The job then ends with SHUTDOWN or PEER_LOST, and the ranks may open it again.
+ *
+ * Make the first call before seqsync_session_register(), and repeat it several times a second. Not
+ * collective. A daemon of 0.6.0 or older never asks.
+ */
+int seqsync_pause_poll(struct seqsync_session *session, int32_t paused, int32_t *ret_asked);
+
 /* The step timeout that holds for the job: the longest that any rank asked for. */
 uint32_t seqsync_session_step_timeout_ms(const struct seqsync_session *session);
 

@@ -14,7 +14,7 @@ SOURCES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts): path.read_text()
     for path in ROOT.rglob("*.py")
 }
-SESSION = "_session _launching.launch _launching.progress _waits"
+SESSION = "_holds _run_job _session _launching.launch _launching.progress _waits"
 LAYERS = "torch._plan torch._transport torch._kernels torch._core"
 EVERYWHERE = "torch._internals.compat", "torch._internals.fsdp1", "torch._internals.private_names"
 # What a module may import of the package besides `errors`, `_patches`, `EVERYWHERE` and its own
@@ -38,7 +38,7 @@ IMPORTS = {
     "torch._models.model_state": "torch._core torch._transport.group torch._transport.parts",
     "torch._models.parallelize": "integrations.accelerate integrations.trainer torch._plan "
     "torch._core",
-    "torch._split": "_waits torch._core torch._sharded torch._transport.group "
+    "torch._split": f"{SESSION} torch._core torch._sharded torch._transport.group "
     "torch._transport.memory torch._transport.parts torch._models torch._internals.profiling "
     "torch._internals.fsdp1_state",
     "torch._models": "torch._internals.dynamo torch._plan torch._core torch._sharded "

@@ -35,6 +35,7 @@ BAND_NONE_HIGH = (1 << 63) - 1
 BUCKETS_MAX = 16384
 COLLECTIVES_MAX = 16
 TRANSFERS_MAX = 112
+DAEMON_LOSSES = "DAEMON_LOST", "PEER_LOST", "SHUTDOWN"
 # The names of the statuses for which the inline function seqsync_is_recoverable() holds.
 RECOVERABLE = frozenset(
     "WORKER_LOST PEER_LOST DAEMON_LOST SHUTDOWN TIMEOUT CHECKSUM REGROUP".split()
@@ -238,6 +239,7 @@ _SIGNATURES = {
     "replica_sync": "i:pppi",
     "calls_plan": "i:pppp",
     "turns_plan": "i:ppppp",
+    "pause_poll": "i:pip",
     "step_begin": "i:ppp",
     "step_commit": "i:ppp",
     "step_plan_digest": "l:p",

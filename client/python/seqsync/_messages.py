@@ -95,6 +95,23 @@ def reword(text: str, backend: bool) -> str:
     return text.replace("<calls>", _BACKEND_CALLS if backend else _MODEL_CALLS)
 
 
+def with_advice_on_daemon(text: str, code: str, private_log: str | None, survives: bool) -> str:
+    """Replaces the remedy after the loss of a daemon, which the library gives for the service.
+
+    `private_log` is that of this node's private daemon. `survives` says that the job would have
+    gone on if the loss had come between two calls.
+    """
+    cause, _, remedy = text.partition("; ")
+    if private_log and code != "SHUTDOWN":
+        log = private_log if code == "DAEMON_LOST" else "$TMPDIR/seqsync-*.log on its node"
+        remedy = f"the run had started that daemon itself, and leaves its log in {log}"
+    elif survives and code == "SHUTDOWN" and not private_log:
+        remedy = "seqsyncd 0.7 and later let turns end first, within [timeouts] drain"
+    if survives:
+        remedy += "; a turn cannot go on without its daemon, so resume from your last checkpoint"
+    return f"{cause}; {remedy}" if remedy else text
+
+
 def renumber(text: str, first_rank: int) -> str:
     """The daemon counts the ranks of a group from 0, and the script from `first_rank`."""
 

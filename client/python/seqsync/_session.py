@@ -24,6 +24,7 @@ _RUN_NAME_MAX = 38  # leaves room for the numbers of a model, a group and a sess
 _TIMEOUT_MAX_MS = 2**30 - 1
 _EXIT_LOCK_SECONDS = 5
 _EXIT_COMMIT_SECONDS = 2
+_NOTICE_SECONDS = 1  # in which a waiting call notices that its job has ended
 _ALL_RAISE_MS = 5000  # for the other ranks of an elastic job to raise too
 # The message of an exception that has ended a job. See Session._leave().
 _REMOTE = r"rank \d+: (\w+)"
@@ -77,6 +78,11 @@ def _defaults() -> _c.SessionDefaults:
 def launched_ranks() -> tuple[int, int]:
     """The rank and the world size that a new session would have."""
     return _ranks(None, None, _defaults())
+
+
+def reconnectable() -> list[Session]:
+    """The open sessions that are to outlive their daemon."""
+    return [x for x in list(_open) if x.on_reconnect and not x.closed]
 
 
 def launched_world_size() -> int | None:
@@ -160,6 +166,9 @@ class Session:
     With `min_ranks`, the job is elastic, and the caller calls `register` in each generation. After
     a recoverable error, `lost` is that error until `reopen`. The caller reports its steps to
     `progress`.
+
+    `before_register` gets the session each time that it has joined its job. A session with the
+    attribute `on_reconnect` is opened again after a restart of a daemon; see _run_job.py.
     """
 
     def __init__(
@@ -176,6 +185,7 @@ class Session:
         owner: str = "",
         cp_size: int = 0,
         first_rank: int | None = None,
+        before_register: Callable[[Session], object] = lambda _: None,
     ) -> None:
         global _explicit
         if not min_ranks:
@@ -200,6 +210,12 @@ class Session:
         self.before_finish: weakref.WeakMethod[Callable[[], None]] | None = None
         # At exit, after the other sessions have left. It learns whether the script has succeeded.
         self.on_exit: Callable[[bool], None] | None = None
+        # It must forget all pointers into the old job. It runs on another thread, with `lock`.
+        self.on_reconnect: Callable[[], None] | None = None
+        self.name = name
+        self._shapes = exchanges, buckets
+        self._before_register = before_register
+        self._while_reconnecting: Callable[[], None] | None = None
         self._recovers = False
         self._is_backend = name.startswith("dist")  # which decides the calls that a remedy names
         self.lock = threading.RLock()
@@ -216,6 +232,7 @@ class Session:
 
         self._elastic = bool(min_ranks)
         daemon = self._find_daemon(defaults, launch_rank, launch_size, store, timeout)
+        self.is_on_shared_daemon = daemon.is_shared
         self._options = options = _c.SessionOptions(
             ctypes.sizeof(_c.SessionOptions),
             daemon.socket_path,
@@ -241,6 +258,7 @@ class Session:
             if min_ranks:
                 self._joined()
             else:
+                before_register(self)
                 self.register(exchanges, buckets)
         except BaseException as error:
             self.abort(error)
@@ -299,6 +317,35 @@ class Session:
             len(buckets),
         )
 
+    @property
+    def has_supervisor(self) -> bool:
+        """Whether its daemon is a private one that would be started again."""
+        return launch.has_supervisor(self._options.socket_path)
+
+    def has_lost_daemon(self) -> bool:
+        if not self.lock.acquire(timeout=_NOTICE_SECONDS):
+            return False
+        try:
+            return self._error_code() in (*_c.DAEMON_LOSSES, "UNREACHABLE")
+        finally:
+            self.lock.release()
+
+    def reconnect(self, check: Callable[[], None] = lambda: None) -> None:
+        """Forms the job again, under its name and with its buckets. Collective.
+
+        `check` runs while it waits, and closes the session if it raises.
+        """
+        with self.lock, _patches.patched(self, "_while_reconnecting", check):
+            self.check_usable()
+            self.commit = None
+            if self.on_reconnect:
+                self.on_reconnect()
+            _c.function("session_close")(self._handle)
+            self._handle = ctypes.c_void_p()
+            self._connect(self._options, is_shared=False)
+            self._before_register(self)
+            self.register(*self._shapes)
+
     def reopen(self) -> None:
         """Joins the next generation of an elastic job. An error of this call is final."""
         with self.lock:
@@ -328,6 +375,9 @@ class Session:
             while not self._ended:
                 yield 0
                 ctypes.pythonapi.PyErr_CheckSignals()
+                if self._while_reconnecting:
+                    self._while_reconnecting()
+                    continue
                 need = self.ledger.need_of_call(self._calling)
                 self._wait = (self._wait or _waits.Wait(self.ledger, need)).tick()
         except GeneratorExit:
@@ -363,7 +413,8 @@ class Session:
             if self._in_handler:
                 raise Error("a signal handler cannot use a seqsync session during one of its waits")
             self._calling = name
-            self.ledger.enter_call(name)
+            if not self._while_reconnecting:  # the ledger follows the script
+                self.ledger.enter_call(name)
             try:
                 result = _c.function(name)(*arguments)
             finally:
@@ -396,6 +447,10 @@ class Session:
         remote = re.match(rf"rank \d+ on \S+ gave up: ({_REMOTE}.*)", text)
         text = text if remote else _messages.reword(text, self._is_backend)
         text = text if remote else _messages.renumber(text, self.first_rank)
+        if code in _c.DAEMON_LOSSES and not remote:
+            folder = os.fsdecode(os.path.dirname(self._options.socket_path))
+            private_log = None if self.is_on_shared_daemon else f"{folder}.log"
+            text = _messages.with_advice_on_daemon(text, code, private_log, bool(self.on_reconnect))
         if self._recovers and code in _c.RECOVERABLE:
             self._ended = self.lost = Error(f"{code}: {text}", code)
         if remote:

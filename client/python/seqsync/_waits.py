@@ -103,6 +103,13 @@ class State(NamedTuple):
         )
 
 
+class Tally(NamedTuple):
+    """The counters of a `Ledger`."""
+
+    collectives: int
+    counts: dict[str, int]
+
+
 class Ledger:
     """The operations that this rank has entered in one job, which belongs to the module `owner`.
 
@@ -140,6 +147,14 @@ class Ledger:
         if kind := _COUNTED.get(name):
             self.enter(kind)
             self.collectives += 1
+
+    def tally(self) -> Tally:
+        return Tally(self.collectives, dict(self.counts))
+
+    def forget_unfinished(self, tallies: Sequence[Tally]) -> None:
+        """Takes back the operations that only some ranks had entered when a daemon was lost."""
+        self.collectives = min(x.collectives for x in tallies)
+        self.counts = {kind: min(x.counts.get(kind, 0) for x in tallies) for kind in self.counts}
 
     def need_of_call(self, name: str) -> Need | None:
         kind = _AWAITED.get(name)

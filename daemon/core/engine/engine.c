@@ -10,6 +10,7 @@
 #include "daemon/core/engine/engine_state.h"
 #include "daemon/core/engine/fail.h"
 #include "daemon/core/engine/meeting.h"
+#include "daemon/core/engine/pause.h"
 #include "daemon/core/engine/work.h"
 
 #include <assert.h>
@@ -151,6 +152,8 @@ static uint32_t event_worker(const struct event *event)
         return event->collect.worker;
     case EVENT_WORKER_COMMIT:
         return event->commit.worker;
+    case EVENT_WORKER_PAUSE:
+        return event->pause.worker;
     default:
         return event->worker.worker;
     }
@@ -203,6 +206,8 @@ static void on_worker(struct engine *engine, const struct event *event)
         join_refuse(engine, worker, &end);
     } else if (job == NULL || !engine_job_is_live(job)) {
         engine_drop(engine, "the word of a worker whose job has ended");
+    } else if (event->kind == EVENT_WORKER_PAUSE) { /* a poll is no progress of the job */
+        pause_worker(engine, job, event->pause.paused);
     } else {
         stall_progress(&job->stall, 1, engine->now_ns);
         on_joined_worker(engine, job, local, event);
@@ -436,6 +441,8 @@ static void on_job_message(struct engine *engine, uint32_t node, const struct me
         engine_job_reports(engine, job, node, &message->reports);
     } else if (message->kind == MESSAGE_FAIL && engine_conducts(engine)) {
         on_fail(engine, job, node, message);
+    } else if (message->kind == MESSAGE_PAUSE) {
+        pause_message(engine, job, node, message->pause);
     } else {
         engine_drop(engine, "a message that is not for this node");
     }
@@ -748,8 +755,12 @@ void engine_step(struct engine *engine, const struct event *event, struct action
     case EVENT_WORKER_REDUCE:
     case EVENT_WORKER_COLLECT:
     case EVENT_WORKER_COMMIT:
+    case EVENT_WORKER_PAUSE:
     case EVENT_WORKER_LEAVE:
         on_worker(engine, event);
+        break;
+    case EVENT_DRAIN:
+        pause_drain(engine);
         break;
     case EVENT_WORKER_LOST:
         on_worker_lost(engine, event);

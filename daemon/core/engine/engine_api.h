@@ -32,6 +32,10 @@ void engine_forming_waits(const struct engine *engine, const char *name, char *r
 
 uint32_t engine_conductor(const struct engine *engine);
 
+/* The name of a job for which this daemon should wait before it stops, or NULL. See pause.h. */
+const char *engine_unpaused_job(const struct engine *engine);
+bool engine_job_is_asked_to_pause(const struct engine *engine, uint64_t id);
+
 /* False if job @id does not run here. */
 bool engine_job_stall(const struct engine *engine, uint64_t id, struct stall_view *ret);
 void engine_peer(const struct engine *engine, uint32_t node, struct peer_view *ret);

@@ -83,6 +83,7 @@ struct engine_job {
     /* life */
     enum job_state state;
     enum job_phase phase;
+    enum pause_state pause;
     bool failing;       /* told the conductor, waiting for the committed end */
     bool tables_idle;   /* ended: its tables go at the next event */
     struct job_end end; /* failing, FAILED, ENDED */

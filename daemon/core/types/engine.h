@@ -211,6 +211,8 @@ enum event_kind {
     EVENT_JOB_BROKEN, /* io cannot serve the job any more, e.g. a damaged transfer */
     EVENT_ACTIVE,     /* its ranks have done collectives among themselves */
     EVENT_WORKER_LAYERS,
+    EVENT_WORKER_PAUSE, /* see pause.h */
+    EVENT_DRAIN,        /* this daemon wants to stop; repeated while it waits for a job */
 };
 
 /* What ranks found when they compared a batch with the same one without a sequence that is cut. */
@@ -397,6 +399,10 @@ struct event {
             uint64_t job;
             uint64_t count;
         } active;
+        struct {
+            uint32_t worker;
+            bool paused;
+        } pause;
     };
 };
 

@@ -81,6 +81,14 @@ enum message_kind {
     MESSAGE_COLLECT = 5,    /* to the conductor */
     MESSAGE_COLLECT_GO = 6, /* from the conductor */
     MESSAGE_REPORTS = 7,    /* from the conductor, by way of a node of each team */
+    MESSAGE_PAUSE = 8,      /* to and from the conductor */
+};
+
+enum pause_state {
+    PAUSE_UNABLE = 0, /* a daemon stops without waiting for the job */
+    PAUSE_ABLE = 1,   /* its ranks poll */
+    PAUSE_ASKED = 2,  /* a daemon wants to stop */
+    PAUSE_DONE = 3,   /* no rank needs a daemon at present */
 };
 
 /* From the conductor, it tells a node that the job's ranks have asked for a longer join timeout. */
@@ -166,6 +174,7 @@ struct message {
         struct message_collect collect;
         struct message_collect_go collect_go;
         struct message_reports reports;
+        enum pause_state pause;
     };
 };
 

@@ -2,6 +2,7 @@
 
 import itertools
 import re
+import types
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -14,10 +15,13 @@ from seqsync.torch._split.phases import Phase
 PAGE = Path(__file__).parents[3] / "docs/development/architecture.md"
 
 
+MODEL = types.SimpleNamespace(sessions=list)
+
+
 def test_exactly_the_drawn_transitions_are_allowed():
     drawn = set(re.findall(r"^ +([A-Z_]+) --> ([A-Z_]+)", PAGE.read_text(), re.M))
     for old, new in itertools.product(Phase, Phase):
-        call = phases.CallState(None)
+        call = phases.CallState(MODEL)
         call._phase = old
         if new is Phase.ENDED or (old.name, new.name) in drawn:
             call.move_to(new)
@@ -29,7 +33,7 @@ def test_exactly_the_drawn_transitions_are_allowed():
 
 
 def test_a_thread_takes_part_only_while_it_has_joined():
-    with ThreadPoolExecutor(1) as pool, phases.new_call(None, Phase.AGREEING) as call:
+    with ThreadPoolExecutor(1) as pool, phases.new_call(MODEL, Phase.AGREEING) as call:
         assert phases.is_busy() and call.is_on_script_thread()
         assert pool.submit(call.joined()(phases.is_busy)).result()
         assert not pool.submit(phases.is_busy).result()

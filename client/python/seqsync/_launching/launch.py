@@ -55,6 +55,10 @@ def is_listening(path: bytes, kind: int = socket.SOCK_SEQPACKET) -> bool:
     return True
 
 
+def has_supervisor(daemon_socket: bytes) -> bool:
+    return is_listening(os.path.dirname(daemon_socket) + b"/notify", socket.SOCK_DGRAM)
+
+
 def private_daemon(rank: int, world_size: int, store: Any, timeout: float | None) -> bytes:
     """The socket of this node's private daemon. Collective when it starts the daemons."""
     global _daemon
@@ -152,10 +156,8 @@ def release(keep: int = 0) -> None:
             connection.shutdown(socket.SHUT_WR)
             while connection.recv(4096):
                 pass
-    if _daemon[1] and not keep:
-        directory = os.path.dirname(_daemon[1])
-        if not is_listening(directory + b"/notify", socket.SOCK_DGRAM):  # A killed supervisor.
-            shutil.rmtree(directory, ignore_errors=True)
+    if _daemon[1] and not keep and not has_supervisor(_daemon[1]):  # It may have been killed.
+        shutil.rmtree(os.path.dirname(_daemon[1]), ignore_errors=True)
 
 
 def ask(supervisor: socket.socket, request: Any) -> Any:
@@ -251,6 +253,7 @@ class DaemonLaunch(Rendezvous):
             "timeout": TIMEOUT,
             "launcher": os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None,
             "restarts": False,
+            "survives_crash": bool(os.environ.get("SEQSYNC_SPLIT")),
         }
 
     def run(self) -> str:

@@ -4,7 +4,8 @@ Standard input is a socket to the process that started it. Two exchanges of one 
 first: settings in, this node's address and public key out; all nodes in, ready out.
 
 If a rank is the starter, each local rank then holds a connection. The daemon is stopped when the
-last one is closed and no job runs on any node, or when torchrun has died.
+last one is closed and no job runs on any node, or when torchrun has died. With the setting
+`survives_crash`, a daemon that dies before that is started again.
 
 With the setting `restarts`, the starter is `seqsync-run`. Each further list of nodes restarts the
 daemon, its death and each signal are reported as a line, and it is stopped when the connection is
@@ -39,6 +40,8 @@ STOP_SECONDS = 15
 SIGNAL_SECONDS = 60
 SYS_PIDFD_OPEN = 434  # Some builds of Python lack os.pidfd_open().
 LOGS_KEPT = 20
+CRASHES_MAX = 10  # within CRASH_SECONDS, after which a daemon is not started again
+CRASH_SECONDS = 60
 SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
 UNSET = ("SEQSYNC_NODE_", "SEQSYNC_PEERS_", "SEQSYNC_SECURITY_", "LISTEN_", "WATCHDOG_")
 
@@ -108,6 +111,7 @@ class Daemon:
         self.notify.bind(f"{directory}/notify")
         self.process: subprocess.Popen[bytes] | None = None
         self.failed = False
+        self.crashes: list[float] = []  # their times
 
     def start(self, nodes: list[dict[str, Any]]) -> None:
         self.stop()
@@ -126,6 +130,16 @@ class Daemon:
             if self.notify.recv(4096).startswith(b"READY=1"):
                 return
         raise OSError(self.tail() or "seqsyncd is not ready in time")
+
+    def replace(self, nodes: list[dict[str, Any]]) -> bool:
+        """Follows the death of the daemon. Returns whether another has taken its place."""
+        print(f"seqsync: the daemon has ended\n{self.tail()}", end="", file=sys.stderr, flush=True)
+        now = time.monotonic()
+        self.crashes = [x for x in self.crashes if x > now - CRASH_SECONDS] + [now]
+        if not self.settings["survives_crash"] or len(self.crashes) > CRASHES_MAX:
+            return False
+        self.start(nodes)
+        return True
 
     def tail(self) -> str:
         return self.log.read_text(errors="replace")[-2000:]
@@ -205,7 +219,7 @@ def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
     if settings["restarts"]:
         serve_launcher(daemon, starter)
     else:
-        serve_ranks(daemon, ranks, listener, len(nodes) > 1)
+        serve_ranks(daemon, ranks, listener, nodes)
 
 
 def serve_launcher(daemon: Daemon, starter: socket.socket) -> None:
@@ -242,29 +256,29 @@ def watch_launcher(pid: int | None) -> tuple[list[int], Path | None]:
 
 
 def serve_ranks(
-    daemon: Daemon, ranks: list[socket.socket], listener: socket.socket, has_peers: bool
+    daemon: Daemon, ranks: list[socket.socket], listener: socket.socket, nodes: list[dict[str, Any]]
 ) -> None:
     """Returns once the daemon or torchrun has ended, or no rank of any node needs the daemon."""
-    lifeline = daemon.lifeline
     notify = daemon.notify
-    pidfds, polled = watch_launcher(daemon.settings["launcher"])
-    fatal: list[Any] = [lifeline, *pidfds]
+    fatal: list[Any]
+    fatal, polled = watch_launcher(daemon.settings["launcher"])
     answer(ranks[0], {"ready": True})
 
     alive = set(ranks)
     signalled = -math.inf
-    while alive or has_peers:
+    while alive or len(nodes) > 1:
         if signal.sigtimedwait(SIGNALS, 0):
             signalled = time.monotonic()
-        readable, _, _ = select.select([listener, notify, *fatal, *alive], [], [])
+        readable, _, _ = select.select([listener, notify, daemon.lifeline, *fatal, *alive], [], [])
         for source in readable:
-            if source is lifeline:
-                print(f"seqsync: the daemon has ended\n{daemon.tail()}", end="", file=sys.stderr)
-                return
+            if source is daemon.lifeline:
+                if not daemon.replace(nodes):
+                    return
+                break
             if source in fatal or (polled and not polled.exists()):
                 # A signal to all processes may end torchrun while the ranks save.
                 if time.monotonic() < signalled + SIGNAL_SECONDS or signal.sigtimedwait(SIGNALS, 1):
-                    fatal = [lifeline]
+                    fatal = []
                     polled = None
                     break
                 print("seqsync: torchrun has ended", file=sys.stderr)

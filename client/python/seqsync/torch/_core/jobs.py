@@ -98,6 +98,7 @@ class Jobs:
         # If set, the context has only these ranks, and another one looks after the parameters.
         self.subgroup: range | None = None
         self.has_independent_groups = False  # the script averages, so one group may fail alone
+        self._survives_restarts = False
         self.shares_streams = False  # whether the script draws the same numbers on all ranks
         self.is_training = False  # whether the latest step has gradients
         self.loss = LatestLoss()
@@ -178,6 +179,13 @@ class Jobs:
 
     # Opening and closing
 
+    def survive_restarts(self) -> None:
+        """Has these jobs and all later ones reopened after a restart of a daemon."""
+        self._survives_restarts = True
+        self.current.survive_restarts()
+        if self.world:
+            self.world.job.survive_restarts()
+
     def _open(self, buckets: Sequence[Bucket] = ()) -> Job:
         if self.min_ranks:
             raise Error(OUTSIDE)
@@ -193,6 +201,8 @@ class Jobs:
             job = Job(Session(name, owner=owner, cp_size=len(ranks), first_rank=ranks.start))
         else:
             job = Job.open(name, buckets, owner, cp_size)
+        if self._survives_restarts:
+            job.survive_restarts()
         self._closer = weakref.finalize(self, job.session.close)
         self._closer.atexit = False
         return job
@@ -222,6 +232,8 @@ class Jobs:
         """Opens new jobs after an error or `close`. Collective."""
         if self.world:
             self.world.revive()
+            if self._survives_restarts:
+                self.world.job.survive_restarts()
         if not self.current.session.closed:
             return
         buckets = self.gradients.buckets

@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from seqsync._holds import Hold
 from seqsync.errors import Error
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import RunningTurn, running
@@ -110,6 +111,7 @@ class CallState:
         self.offer: OfferTerms | None = None
         # While the call can still begin again, this undoes what its turns have done to the job.
         self.rewind: Callable[[], None] | None = None
+        self.hold: Hold | None = None  # it keeps the daemons from stopping during the turns
         self._phase = Phase.NEW
         self._release: Callable[[], Release | None] = lambda: None
         _calls[id(self)] = self
@@ -125,6 +127,12 @@ class CallState:
                 f"a split call cannot go from the phase {self._phase.name} to {phase.name}; unless "
                 "two threads train the model at once, this is a fault in seqsync"
             )
+        if phase in BUSY:
+            self.hold = self.hold or Hold(self.model.sessions)
+            self.hold.acquire()
+        elif self.hold and phase not in (Phase.HOLDING, Phase.NEW):  # NEW may replace a failed job
+            self.hold.release()
+            self.hold = None
         self._phase = phase
         if phase is Phase.ENDED:  # a thread that it has started must not keep the model alive
             self.model = None

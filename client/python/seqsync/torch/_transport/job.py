@@ -84,6 +84,17 @@ class Job:
         job.has_buckets = bool(buckets)
         return job
 
+    def survive_restarts(self) -> None:
+        """Has the job reopened after a restart of a daemon. Each use of it then needs a hold."""
+        self.session.on_reconnect = self._forget_step
+
+    def _forget_step(self) -> None:
+        """The next attention call registers its layer and plans its batch again."""
+        self.step.value = None  # exchanges have this object too
+        self.step = ctypes.c_void_p()
+        self.batch = None
+        self.layers = {}
+
     @property
     def node(self) -> int:
         return int(self.session.query("session_node", self.session))

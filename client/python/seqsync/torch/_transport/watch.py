@@ -13,6 +13,8 @@ from typing import Any
 
 import torch
 
+from seqsync import _c
+from seqsync._holds import gate
 from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._transport.group import Group
@@ -59,6 +61,9 @@ class Watch:
         # Collective n has the mark 2n once the device reaches it, and 2n + 1 once it is enqueued.
         self._marks: deque[tuple[int, Any]] = deque(maxlen=_MARKS_MAX)
         self._progress: dict[object, _Progress] = {}  # of each communicator
+        self._least = 0  # the mark that all ranks had reached at the last barrier
+        if gate.expects_restart():
+            session.on_reconnect = self._begin_again
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="seqsync-watch", daemon=True)
         self._thread.start()
@@ -111,17 +116,8 @@ class Watch:
     def _watch(self) -> None:
         if self.device.type == "cuda":
             torch.cuda.set_device(self.device)  # or a query would create a context on GPU 0
-        group = Group(HostTransport(Job(self._session)))
-        reached = 0
-        least = 0
         try:
-            while not self._stop.wait(POLL_SECONDS):
-                while self._marks and has_passed(self._marks[0][1]):
-                    reached = self._marks.popleft()[0]
-                if reached > least:
-                    least = min(group.numbers(reached))[0]
-                elif not self._is_idle():
-                    self._session.call("collective_check", self._session)
+            self._follow()
         except Error as error:
             text = str(error).partition("; make the same")[0]
             if error.code == "TIMEOUT":
@@ -131,6 +127,26 @@ class Watch:
             logging.getLogger("seqsync").critical("seqsync: %s", self.failure)
             if not self._drain(GRACE_SECONDS):  # no exception reaches a thread that waits for CUDA
                 os._exit(1)
+
+    def _follow(self) -> None:
+        group = Group(HostTransport(Job(self._session)))
+        reached = 0
+        while not self._stop.wait(POLL_SECONDS):
+            while self._marks and has_passed(self._marks[0][1]):
+                reached = self._marks.popleft()[0]
+            try:
+                with self._session.lock:
+                    if reached > self._least:
+                        self._least = min(group.numbers(reached))[0]
+                    elif not self._is_idle():
+                        self._session.call("collective_check", self._session)
+            except Error as error:
+                if not (error.code in _c.DAEMON_LOSSES and gate.expects_restart()):
+                    raise
+
+    def _begin_again(self) -> None:
+        """The last barrier before a daemon's restart may have ended on only some ranks."""
+        self._least = 0
 
     def _is_idle(self) -> bool:
         return all(each.is_idle() for each in list(self._progress.values()))

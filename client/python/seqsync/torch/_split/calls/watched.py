@@ -14,6 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from seqsync import _run_job
+from seqsync._session import Session
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.averaging import experts, owners
 from seqsync.torch._core.consistency import replicas
@@ -24,6 +26,7 @@ from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.module_tree import is_trainable
 from seqsync.torch._models.turns.adapter import TurnAdapter, adapters_for
+from seqsync.torch._split import phases
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.local_gradients import LocalGradients, warn_of_mixed_reading
 from seqsync.torch._split.backward.reducers import Reducer
@@ -169,6 +172,14 @@ class WatchedModel:
     def has_several_groups(self) -> bool:
         return self.adapter is not None and self.runtime.group.size < self.runtime.everyone.size
 
+    def sessions(self) -> list[Session]:
+        """Returns those that its calls use."""
+        if self.adapter is None:
+            return []
+        jobs = self.runtime.jobs
+        world = [jobs.world.job.session] if jobs.world and self._in_step else []
+        return [jobs.current.session, *world]
+
     def is_on(self) -> bool:
         """Returns False if the script splits the model in its own way, or wants no split."""
         if self.adapter:
@@ -189,6 +200,7 @@ class WatchedModel:
         """Parallelizes the model, before its first call that takes turns. Collective."""
         offers.note_start()
         options = self.run.start()
+        _run_job.start(type(self.module).__name__)
         (adapter,) = adapters_for([self.module], self.run.size(), keeps_weights=True, **options)
         self.reducer.check_ranks(adapter.context.runtime.everyone.size)
         adapter.is_watched = True
@@ -196,6 +208,7 @@ class WatchedModel:
             adapter.keep_graphs_whole()
         self.adapter = adapter
         self.runtime.jobs.has_independent_groups = True
+        self.runtime.jobs.survive_restarts()
         self.runtime.begin_attempt = restarts.begin_attempt
         self.holds = HoldTimes(self.runtime.device)
         holding.install()
@@ -464,12 +477,22 @@ class WatchedModel:
         self.others_are_in_backward = False
 
     def _intents_of_all(self, intent: Intent) -> set[Intent]:
-        assert self.adapter
-        try:
+        def exchange() -> set[Intent]:
+            assert self.adapter
             self.runtime.jobs.reopen_if_closed()
             return self.adapter.reads.intents_of_all(intent)
-        except Error as error:
-            raise self.explained(error) from None
+
+        return self._run_meeting(exchange)
+
+    def _run_meeting(self, exchange: Callable[[], T], may_repeat: bool = True) -> T:
+        """Runs `exchange`, and runs it again if a daemon has restarted while this rank waited."""
+        while True:
+            try:
+                return exchange()
+            except Error as error:
+                call = phases.of_thread(*phases.BUSY) if may_repeat else None
+                if not (call and call.hold and call.hold.wait_for_restart(error)):
+                    raise self.explained(error) from None
 
     def meet(self, reason: Meeting, number: int, *values: int) -> list[list[int]]:
         """Returns the `values` of the ranks that run in step with this one. Collective."""
@@ -482,12 +505,13 @@ class WatchedModel:
     def _exchange(self, reason: Meeting, number: int, values: tuple[int, ...]) -> list[list[int]]:
         runtime = self.runtime
         padded = *values, *[0] * (_MEETING_VALUES - len(values))
-        try:
+
+        def exchange() -> list[list[int]]:
             runtime.revive()
             ranks = runtime.everyone if self._in_step and not self.retry else runtime.group
             return ranks.numbers(reason, number, self._calls, *padded)
-        except Error as error:
-            raise self.explained(error) from None
+
+        return self._run_meeting(exchange, may_repeat=reason is not Meeting.HOLDER)
 
     def next_number(self, reason: Meeting | None = None, number: int = 0) -> int:
         """Returns the number of a new call, after a meeting or with one for `reason`."""

@@ -1,0 +1,185 @@
+"""Keeps one job of all ranks under SEQSYNC_SPLIT, by which the run survives a daemon's restart.
+
+Note [Restarts of a daemon]
+Between two turns, a daemon has nothing that the ranks could not give it again. A thread of each
+rank owns the run's job, and asks several times a second whether a daemon wants to stop. Then:
+
+1. The threads vote until no rank has a hold (_holds.py). New holds are delayed, but not refused,
+   since one group may wait inside its turn for the gradients of another.
+2. They tell the daemon, which now stops. The scripts go on until they need a hold.
+3. They form the run's job again, and in it agree on the other jobs to reopen.
+
+A crash leads straight to the third stage. A rank that waits for the others at the start of a call
+then repeats that meeting. Inside a turn, it raises.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import io
+import json
+import logging
+import os
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from seqsync import _c, _session, _waits
+from seqsync._holds import Hold as Hold
+from seqsync._holds import gate
+from seqsync._session import Session
+from seqsync.errors import Error
+
+POLL_SECONDS = 0.2
+_RETRY_SECONDS = 0.02  # between two votes, and at first between two attempts to connect
+_SERVICE_SECONDS = 600.0  # for a shared daemon to come back, which may first wait for other runs
+_PRIVATE_SECONDS = 60.0
+_EXIT_SECONDS = 5.0
+
+on_poll: list[Callable[[Session], None]] = []
+summed_bytes = 0
+
+_log = logging.getLogger("seqsync")
+_run: _RunJob | None = None
+
+
+def start(owner: str) -> None:
+    """Opens the run's job, unless it is open. Collective. `owner` names the model in messages."""
+    global _run
+    if _run and (_run.session.rank, _run.session.world_size) == _session.launched_ranks():
+        return
+    _stop()
+    _run = _RunJob(owner)
+
+
+def _is_asked_to_pause(session: Session, is_paused: bool = False) -> bool:
+    is_asked = ctypes.c_int32()
+    session.call("pause_poll", session, is_paused, ctypes.byref(is_asked))
+    return bool(is_asked.value)
+
+
+class _RunJob:
+    """Holds the job and its thread. See Note [Restarts of a daemon]."""
+
+    def __init__(self, owner: str) -> None:
+        _, size = _session.launched_ranks()
+        session = Session("run", owner=owner, cp_size=size, before_register=_is_asked_to_pause)
+        session.ledger.close()  # its waits are no part of a deadlock of the script
+        self.session = session
+        limit = _SERVICE_SECONDS if session.is_on_shared_daemon else _PRIVATE_SECONDS
+        self._timeout = min(limit, session.step_timeout)
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="seqsync-run", daemon=True)
+        gate.open(self._timeout)
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        self.session.interrupt()
+        self._thread.join(_EXIT_SECONDS)
+
+    def _run(self) -> None:
+        try:
+            while self._may_come_back(cause := self._follow()):
+                gate.close(cause)
+                self._say(f"waits for a daemon to come back ({str(cause).partition('; ')[0]})")
+                if not self._reconnect(cause):
+                    return
+                gate.open(self._timeout, has_restarted=True)
+                self._say("goes on with the restarted daemon")
+        finally:
+            gate.open(0)  # the script gets its error from its own job
+
+    def _say(self, text: str) -> None:
+        if self.session.rank == 0:
+            _log.warning("seqsync: the run %s", text)
+
+    def _may_come_back(self, cause: Error) -> bool:
+        session = self.session
+        if session.closed or cause.code not in _c.DAEMON_LOSSES:
+            return False
+        # A private daemon stops in good order only at the end of its launch.
+        return session.is_on_shared_daemon or (cause.code != "SHUTDOWN" and session.has_supervisor)
+
+    def _follow(self) -> Error:
+        """Polls the daemon until the job ends, and returns the cause."""
+        session = self.session
+        is_paused = False
+        try:
+            while True:
+                is_asked = _is_asked_to_pause(session, is_paused)
+                if is_asked and not is_paused:
+                    is_paused = self._vote()
+                for report in on_poll:
+                    report(session)
+                self._stopped.wait(_RETRY_SECONDS if is_asked else POLL_SECONDS)
+        except Error as error:
+            return error
+
+    def _vote(self) -> bool:
+        """Returns whether no rank has a hold, and then leaves the gate closed. Collective."""
+        self._gather_numbers(0)  # so that no gate is closed while a rank's thread is late
+        are_all_idle = all(self._gather_numbers(gate.close_if_unused()))
+        if not are_all_idle:
+            gate.delay()
+        return are_all_idle
+
+    def _reconnect(self, cause: Error) -> bool:
+        """Tries for as long as the script runs. Its own wait at the gate has the deadline."""
+        seconds = _RETRY_SECONDS
+        while not self._stopped.wait(seconds) and self._may_come_back(cause):
+            with contextlib.suppress(Error):
+                self.session.reconnect()
+                return self._reconnect_other_jobs()
+            seconds = min(2 * seconds, POLL_SECONDS)
+        return False
+
+    def _reconnect_other_jobs(self) -> bool:
+        """Reopens the jobs that have needed the lost daemon. Collective."""
+        sessions = _session.reconnectable()
+        names = set().union(*self._gather([x.name for x in sessions if x.has_lost_daemon()]))
+        lost = sorted((x for x in sessions if x.name in names), key=lambda x: x.name)
+        if not all(self._gather_numbers(gate.wait_until_unused(lost))):
+            return False
+        by_rank = self._gather({x.name: x.ledger.tally() for x in lost if not x.closed})
+        for session in lost:
+            tallies = [_waits.Tally(*x[session.name]) for x in by_rank if session.name in x]
+            if len(tallies) < session.world_size:  # a turn has failed, or a model was dropped
+                session.interrupt()
+                continue
+            session.ledger.forget_unfinished(tallies)
+            with contextlib.suppress(Error):  # its next use raises that error
+                session.reconnect(lambda: self.session.call("collective_check", self.session))
+        self._gather_numbers(0)  # which fails if a daemon was lost again
+        return True
+
+    def _gather_numbers(self, number: int) -> list[int]:
+        data = self._gather_bytes(number.to_bytes(4, "little"), [4] * self.session.world_size)
+        return [int.from_bytes(each, "little") for each in data]
+
+    def _gather(self, value: object) -> list[Any]:
+        data = json.dumps(value).encode()
+        return list(map(json.loads, self._gather_bytes(data, self._gather_numbers(len(data)))))
+
+    def _gather_bytes(self, data: bytes, sizes: list[int]) -> list[bytes]:
+        result = ctypes.create_string_buffer(sum(sizes))
+        counts = (ctypes.c_int64 * len(sizes))(*sizes)
+        self.session.call("all_gather", self.session, None, data, result, counts, None, _c.U8)
+        return list(map(io.BytesIO(result.raw).read, sizes))
+
+
+def _stop() -> None:
+    global _run
+    if _run:
+        _run.stop()
+    _run = None
+
+
+def _after_fork() -> None:
+    global _run
+    _run = None
+
+
+_session.after_exit.append(_stop)
+os.register_at_fork(after_in_child=_after_fork)
