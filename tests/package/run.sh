@@ -4,6 +4,8 @@
 #   run.sh FOLDER node      one node: install, run jobs directly and under Slurm, upgrade, remove, purge
 #   run.sh FOLDER cluster   three nodes, set up with the commands of docs/cluster/operations.md; a stopped
 #                           worker and a blocked port
+#   run.sh FOLDER restarts  two nodes, whose daemons restart 20 times under a DDP script; $PYTHON has PyTorch
+#                           and seqsync
 #
 # make-root prepares FOLDER. `deploy/test package` does all of this.
 # shellcheck disable=SC2016 # the shell in the container expands these
@@ -320,6 +322,65 @@ test_cluster() {
     check_doctor
     check_blocked_port
     check_cluster_job
+}
+
+# start_training ROUND: runs train.py on two ranks of each node. The containers have no PyTorch, so the
+# ranks have this machine's files, and the network and the daemon of their container.
+start_training() {
+    local rank container
+    ranks=()
+    for rank in 0 1 2 3; do
+        container=${init[${nodes[rank / 2]}]}
+        RANK=$rank WORLD_SIZE=4 MASTER_ADDR=10.0.0.1 MASTER_PORT=29500 GLOO_SOCKET_IFNAME=eth0 OMP_NUM_THREADS=1 \
+            SEQSYNC_SOCKET=/proc/$container/root/run/seqsync/seqsync.sock \
+            nsenter -t "$container" --net --uts timeout 900 "$PYTHON" "$here/train.py" "$work" "$1" &
+        ranks+=($!)
+    done
+}
+
+await_training() {
+    local rank
+    for rank in "${ranks[@]}"; do
+        wait "$rank"
+    done
+}
+
+await_step() {
+    rm -f "$work/stepped"
+    await 180 test -e "$work/stepped"
+}
+
+test_restarts() {
+    local node i
+    step "set up two nodes"
+    for i in 0 1; do
+        start "${nodes[i]}"
+        connect "${nodes[i]}" "10.0.0.$((i + 1))"
+        on "${nodes[i]}" 'apt-get -qq install ./seqsyncd_*.deb ./seqsync-tools_*.deb ./libseqsync0_*.deb'
+    done
+    on node-a 'seqsyncd --init-cluster cluster node-a=10.0.0.1 node-b=10.0.0.2'
+    for node in node-a node-b; do
+        cp -p "$work/node-a/root/cluster/$node.node" "$work/$node/root"
+        on "$node" "seqsyncd --install-node $node.node; systemctl restart seqsyncd"
+    done
+
+    step "restart either daemon 20 times during a split run"
+    SEQSYNC_SPLIT=2 start_training first
+    await_step
+    RANDOM=1
+    for i in $(seq 20); do
+        [ $((i % 4)) -eq 0 ] || await_step # the others may come while the ranks reconnect
+        sleep "0.$((RANDOM % 1000))"
+        on "${nodes[RANDOM % 2]}" 'systemctl restart seqsyncd'
+    done
+    await_step
+    on node-b 'seqctl jobs'
+    touch "$work/stop"
+    await_training
+
+    step "the plain run has the same weights"
+    start_training second
+    await_training
 }
 
 "test_$2"

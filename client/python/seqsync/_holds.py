@@ -18,6 +18,7 @@ from seqsync import _c
 from seqsync._session import Session
 from seqsync.errors import Error
 
+_DRAIN_SECONDS_MAX = 3600.0  # the limit of the daemon's [timeouts] drain
 _DELAY_SECONDS = 0.5  # the shortest wait of a new hold while the ranks look for a moment to pause
 
 
@@ -92,7 +93,12 @@ class Gate:
             self._delays += 1
             seconds = min(_DELAY_SECONDS * (self._delays & -self._delays), self._timeout / 2)
             self._changed.wait_for(lambda: self._passage is _Passage.OPEN, seconds)
-        self._wait_until(lambda: self._passage is not _Passage.CLOSED)
+        # The daemon may still wait for other runs. The time for its return counts from its end.
+        self._changed.wait_for(lambda: self._is_passable() or self._cause, _DRAIN_SECONDS_MAX)
+        self._wait_until(self._is_passable)
+
+    def _is_passable(self) -> bool:
+        return self._passage is not _Passage.CLOSED
 
     def leave(self, hold: Hold) -> None:
         with self._changed:

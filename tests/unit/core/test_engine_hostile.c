@@ -398,7 +398,7 @@ static void feed_worker(struct hostile *h)
 /* What a peer may say after io has checked its ranges. */
 static void feed_message(struct hostile *h)
 {
-    struct message message = {.kind = (enum message_kind)(1 + draw(h, 7)),
+    struct message message = {.kind = (enum message_kind)(1 + draw(h, MESSAGE_PAUSE)),
                               .job = draw(h, 6) == 0 ? draw_number(h) : h->last_job,
                               .generation = draw(h, 6) == 0 ? draw_number(h) : h->formed};
 
@@ -445,6 +445,9 @@ static void feed_message(struct hostile *h)
     case MESSAGE_COLLECT_GO:
         message.collect_go =
             (struct message_collect_go){.ids = {draw(h, 3), draw(h, 3)}, .unbalanced = false};
+        break;
+    case MESSAGE_PAUSE:
+        message.pause = (enum pause_state)(PAUSE_ABLE + draw(h, PAUSE_DONE));
         break;
     case MESSAGE_REPORTS:
         message.reports = (struct message_reports){.step = draw_number(h)};

@@ -151,6 +151,20 @@ static void a_collective_arrives_unchanged(void **state)
     seqsync__peer__peer_message__free_unpacked(from, NULL);
 }
 
+static void pauses_arrive_unchanged(void **state)
+{
+    (void)state;
+    for (enum pause_state pause = PAUSE_ABLE; pause <= PAUSE_DONE; pause++) {
+        struct message message = {.kind = MESSAGE_PAUSE, .job = 1, .generation = 2, .pause = pause};
+        struct message got;
+        Seqsync__Peer__PeerMessage *from;
+        over_the_wire(&message, &got, &from);
+        assert_int_equal(got.kind, MESSAGE_PAUSE);
+        assert_int_equal(got.pause, pause);
+        seqsync__peer__peer_message__free_unpacked(from, NULL);
+    }
+}
+
 static void reports_arrive_unchanged(void **state)
 {
     static const uint8_t payload[] = {0, 1, 254, 255};
@@ -239,6 +253,7 @@ int main(void)
         cmocka_unit_test(a_failure_arrives_unchanged),
         cmocka_unit_test(a_collective_arrives_unchanged),
         cmocka_unit_test(reports_arrive_unchanged),
+        cmocka_unit_test(pauses_arrive_unchanged),
         cmocka_unit_test(entries_arrive_unchanged),
         cmocka_unit_test(an_entry_that_names_a_node_beyond_the_cluster_is_refused),
         cmocka_unit_test(an_entry_needs_an_index),

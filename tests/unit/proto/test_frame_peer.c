@@ -174,6 +174,9 @@ static void gather_and_agreed_are_of_a_kind(void **state)
     agreed.payload = reports.payload = (ProtobufCBinaryData){116 * 1024, bytes};
     OK(AGREED, agreed, &agreed);
     OK(REPORTS, reports, &reports);
+    reports.pause = 4;
+    REFUSED(REPORTS, reports, &reports, "pause");
+    reports.pause = 0;
     reports.payload.len++;
     REFUSED(REPORTS, reports, &reports, "too long");
     agreed.payload.len++;
