@@ -134,20 +134,37 @@ static void write_peers(FILE *out, const Seqsync__Admin__Answer *answer)
     }
 }
 
+static double only_if(bool applies, double value)
+{
+    return applies ? value : NAN;
+}
+
 /* As peer_metric(), for a running job. */
 static bool job_metric(const Seqsync__Admin__Job *job, size_t index, struct metric *ret)
 {
+    const bool own = job->part_of[0] == '\0'; /* or else its run has the true progress */
     const struct metric metrics[] = {
         {"job_stalled", "Whether the job has made no progress for far longer than a usual step.",
-         job->stalled},
+         only_if(own, job->stalled)},
+        {"job_suspended", "Whether all ranks of the job are stopped.",
+         only_if(own, job->suspended)},
         {"job_age_seconds", "Time since this daemon first heard of the job.", job->age_seconds},
         {"job_ranks", "World size.", job->world_size},
-        {"job_step", "Last committed step.", (double)job->step},
-        {"job_step_seconds", "Duration of the last step.", if_known(job->step_seconds)},
-        {"job_tokens_per_second", "Throughput of the last step.", if_known(job->tokens_per_second)},
+        {"job_step", "Last committed step, or the optimizer steps of a run.",
+         only_if(own, (double)job->step)},
+        {"job_step_seconds", "Duration of the last step.",
+         only_if(own, if_known(job->step_seconds))},
+        {"job_tokens_per_second", "Throughput of the last step.",
+         only_if(own, if_known(job->tokens_per_second))},
         {"job_imbalance_ratio", "Longest over mean compute time of the ranks in the last step.",
          if_known(job->imbalance)},
         {"job_loss", "Last reported loss.", job->loss},
+        {"job_batches_total", "Training batches of all ranks of a run.",
+         only_if(job->is_run, (double)job->batches)},
+        {"job_split_batches_total", "Training batches of a run that were split.",
+         only_if(job->is_run, (double)job->split_batches)},
+        {"job_summed_bytes_total", "Gradients of one rank of a run that the daemons have summed.",
+         only_if(job->is_run, (double)job->summed_bytes)},
     };
 
     *ret = metrics[index % COUNT(metrics)];
@@ -195,6 +212,24 @@ static void write_jobs(FILE *out, const Seqsync__Admin__Answer *answer)
     }
 }
 
+static void write_ranks(FILE *out, const Seqsync__Admin__Answer *answer)
+{
+    static const char name[] = "job_peak_memory_bytes";
+    char number[16];
+
+    write_header(out, name, "Peak memory of a rank of a run: allocated on its GPU, or resident.");
+    for (size_t i = 0; i < answer->n_jobs; i++) {
+        const Seqsync__Admin__Job *job = answer->jobs[i];
+        for (size_t k = 0; k < job->n_ranks; k++) {
+            const Seqsync__Admin__RunRank *rank = job->ranks[k];
+            (void)snprintf(number, sizeof(number), "%u", rank->rank);
+            write_sample(out, name,
+                         LABELS("job_name", job->name, "rank", number, "host", rank->host),
+                         (double)rank->peak_bytes);
+        }
+    }
+}
+
 void metrics_write(FILE *out, const Seqsync__Admin__Answer *answer)
 {
     if (answer->status != NULL) {
@@ -203,5 +238,6 @@ void metrics_write(FILE *out, const Seqsync__Admin__Answer *answer)
     write_peers(out, answer);
     if (answer->n_jobs > 0) {
         write_jobs(out, answer);
+        write_ranks(out, answer);
     }
 }

@@ -35,23 +35,39 @@ static bool texts_ok(const char *const *texts, size_t count)
     return true;
 }
 
+static bool run_ok(const Seqsync__Admin__Job *job)
+{
+    for (size_t i = 0; i < job->n_ranks; i++) {
+        const Seqsync__Admin__RunRank *rank = job->ranks[i];
+        const char *const texts[] = {rank->host, rank->node_name, rank->strategy};
+        if (!texts_ok(texts, sizeof(texts) / sizeof(texts[0])) || rank->rank >= job->world_size ||
+            rank->group > rank->rank || rank->split_batches > rank->batches ||
+            rank->shard_tokens < 0) {
+            return false;
+        }
+    }
+    return job->n_ranks <= job->world_size && job->split_batches <= job->batches &&
+           validate_text(job->part_of, SEQSYNC_NAME_MAX + 1);
+}
+
 static bool job_ok(const Seqsync__Admin__Job *job)
 {
     const char *const texts[] = {job->name,      job->state,          job->reason,
                                  job->waits_for, job->slurm_job_name, job->regroup_reason};
 
     return texts_ok(texts, sizeof(texts) / sizeof(texts[0])) && job->n_losses <= LOSSES_MAX &&
-           job->world_size <= SEQSYNC_RANKS_MAX && job->node_count <= SEQSYNC_NODES_MAX;
+           job->world_size <= SEQSYNC_RANKS_MAX && job->node_count <= SEQSYNC_NODES_MAX &&
+           run_ok(job);
 }
 
-static bool jobs_ok(const Seqsync__Admin__Answer *message)
+static bool jobs_ok(Seqsync__Admin__Job *const *jobs, size_t count)
 {
-    for (size_t i = 0; i < message->n_jobs; i++) {
-        if (!job_ok(message->jobs[i])) {
+    for (size_t i = 0; i < count; i++) {
+        if (!job_ok(jobs[i])) {
             return false;
         }
     }
-    return message->n_jobs <= LIST_MAX;
+    return count <= LIST_MAX;
 }
 
 static bool nodes_ok(const Seqsync__Admin__Answer *message)
@@ -140,7 +156,8 @@ static bool status_ok(const Seqsync__Admin__Status *status)
     const char *const texts[] = {status->node, status->version, status->health, status->conductor};
 
     return texts_ok(texts, sizeof(texts) / sizeof(texts[0])) && status->n_problems <= LIST_MAX &&
-           texts_ok((const char *const *)status->problems, status->n_problems);
+           texts_ok((const char *const *)status->problems, status->n_problems) &&
+           jobs_ok(status->runs, status->n_runs);
 }
 
 static bool error_ok(const Seqsync__Admin__Error *error)
@@ -168,7 +185,7 @@ const char *validate_admin_answer(const Seqsync__Admin__Answer *message)
     if (!nodes_ok(message)) {
         return "the nodes are out of their limits";
     }
-    if (!jobs_ok(message)) {
+    if (!jobs_ok(message->jobs, message->n_jobs)) {
         return "the jobs are out of their limits";
     }
     return message->shards == NULL || shards_ok(message->shards) ? NULL

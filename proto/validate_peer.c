@@ -1,5 +1,6 @@
 #include "proto/duration.h"
 #include "proto/frame.h"
+#include "proto/report.h"
 #include "proto/validate.h"
 
 #include <seqsync/collective.h>
@@ -159,8 +160,29 @@ static const char *entry_check(const Seqsync__Peer__Entry *entry)
     }
 }
 
+static bool run_ok(const Seqsync__Peer__RunNote *run)
+{
+    struct seqsync_report report;
+
+    for (size_t i = 0; i < run->n_ranks; i++) {
+        const Seqsync__Peer__RankNote *note = run->ranks[i];
+        if (note->rank >= SEQSYNC_RANKS_MAX || note->silent_ns > INT64_MAX ||
+            note->shard_tokens < 0 || !validate_text(note->strategy, WIRE_STRATEGY_MAX)) {
+            return false;
+        }
+        if (note->figures.len > 0 &&
+            report_decode(note->figures.data, note->figures.len, &report) != NULL) {
+            return false;
+        }
+    }
+    return run->job != 0 && run->n_ranks <= WIRE_NOTES_MAX;
+}
+
 static const char *notes_check(const Seqsync__Peer__Notes *notes)
 {
+    if (notes->run != NULL && !run_ok(notes->run)) {
+        return "notes: the reports of a run are out of their limits";
+    }
     if (notes->data_secret.len != 0 && notes->data_secret.len != WIRE_DATA_SECRET_BYTES) {
         return "notes: a secret of another size";
     }
@@ -174,7 +196,7 @@ static const char *notes_check(const Seqsync__Peer__Notes *notes)
             !validate_text(note->name, SEQSYNC_NAME_MAX + 1) ||
             !validate_text(note->slurm_name, SEQSYNC_NAME_MAX + 1) ||
             note->world_size > SEQSYNC_RANKS_MAX || note->node_count > SEQSYNC_NODES_MAX ||
-            note->missing.len > SEQSYNC_RANKS_MAX / 8) {
+            note->missing.len > SEQSYNC_RANKS_MAX / 8 || note->suspended_ns > INT64_MAX) {
             return "notes: a text or size is out of its limits";
         }
     }

@@ -1,6 +1,7 @@
 #include "proto/batch.h"
 #include "proto/collect.h"
 #include "proto/frame.h"
+#include "proto/report.h"
 #include "proto/validate.h"
 
 #include <seqsync/collective.h>
@@ -167,6 +168,9 @@ const char *validate_worker_message(const Seqsync__Worker__WorkerMessage *messag
                    : "residual: the bucket is out of its limits";
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_ADD_LAYERS: /* arena_layer_check() does the rest */
         return message->add_layers->shape != NULL ? NULL : "add layers: no shape";
+    case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_REPORT:
+        return report_decode(message->report->figures.data, message->report->figures.len,
+                             &(struct seqsync_report){0});
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_LEAVE:
         return leave_check(message->leave);
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_BUFFER_FREE:

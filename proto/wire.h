@@ -20,10 +20,11 @@
 #define WIRE_FEATURE_CALLS UINT64_C(8)          /* PlanCalls and CallsPlanned */
 #define WIRE_FEATURE_TURNS UINT64_C(16)         /* PlanCalls may ask for turns */
 #define WIRE_FEATURE_PAUSE UINT64_C(32)         /* PollPause and PausePolled */
+#define WIRE_FEATURE_REPORTS UINT64_C(64)       /* Report */
 /* All that this release supports. */
 #define WIRE_WORKER_FEATURES                                                                       \
     (WIRE_FEATURE_UNKNOWN_FIELDS | WIRE_FEATURE_ELASTIC | WIRE_FEATURE_WORKLOAD |                  \
-     WIRE_FEATURE_CALLS | WIRE_FEATURE_TURNS | WIRE_FEATURE_PAUSE)
+     WIRE_FEATURE_CALLS | WIRE_FEATURE_TURNS | WIRE_FEATURE_PAUSE | WIRE_FEATURE_REPORTS)
 
 /* A SEQPACKET datagram, which a socket's usual buffer takes. */
 #define WIRE_WORKER_FRAME_MAX (128 * 1024)
@@ -41,7 +42,7 @@
 #define WIRE_FDS_MAX (SEQSYNC_LOCAL_RANKS_MAX + 4) /* beside one message */
 #define WIRE_TEXT_MAX 512                          /* bytes of an error text or hint */
 #define WIRE_STRATEGY_MAX 64                       /* bytes of the words for what a plan does */
-#define WIRE_NOTES_MAX 64                          /* jobs in one message of notes */
+#define WIRE_NOTES_MAX 64                          /* jobs or ranks in one message of notes */
 #define WIRE_COLLECT_SLOTS 129                     /* collectives, sends and receives of a rank */
 
 #define WIRE_CURVE_SLACK_BYTES 64 /* CURVE makes a frame 33 bytes longer on the wire */

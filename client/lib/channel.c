@@ -196,7 +196,7 @@ int seqsync__send(struct seqsync_session *session, Seqsync__Worker__WorkerMessag
     return channel_send(session, message, &limit);
 }
 
-void seqsync__send_last(struct seqsync_session *session, Seqsync__Worker__WorkerMessage *message)
+void seqsync__try_send(struct seqsync_session *session, Seqsync__Worker__WorkerMessage *message)
 {
     const size_t length = frame_encode(&message->base, session->scratch, WIRE_WORKER_FRAME_MAX);
 

@@ -3,6 +3,7 @@
 #include "client/lib/environment.h"
 #include "client/lib/sized.h"
 #include "proto/duration.h"
+#include "proto/report.h"
 #include "proto/validate.h"
 
 #include <seqsync/version.h>
@@ -462,7 +463,7 @@ static void session_say_leave(struct seqsync_session *session)
         leave.text = legal ? session->text : (char *)(uintptr_t) "see its own output";
     }
     /* If it cannot be said, the end of the connection says enough. */
-    seqsync__send_last(session, &message);
+    seqsync__try_send(session, &message);
 }
 
 void seqsync_session_leave(struct seqsync_session *session, const char *cause)
@@ -569,4 +570,41 @@ void seqsync_session_counters(const struct seqsync_session *session,
          buffer = buffer->next) {
         ret->shared_bytes += buffer->map.bytes;
     }
+}
+
+/* ---- reports ---- */
+
+uint32_t seqsync_report_key(const char *name)
+{
+    return report_key(name != NULL ? name : "");
+}
+
+int seqsync_report_send(struct seqsync_session *session, const struct seqsync_report *report)
+{
+    Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
+    Seqsync__Worker__Report body = SEQSYNC__WORKER__REPORT__INIT;
+    struct seqsync_report given, checked;
+    char why[WIRE_TEXT_MAX];
+    const int r = seqsync__check(session);
+
+    if (r != 0) {
+        return r;
+    }
+    if (report == NULL) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: report is NULL", __func__);
+    }
+    if (!sized_read(SIZED_REPORT, &given, report, why, sizeof(why))) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: %s", __func__, why);
+    }
+    const char *problem = report_decode(&given, sizeof(given), &checked);
+    if (problem != NULL) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: %s", __func__, problem);
+    }
+    if ((session->features & WIRE_FEATURE_REPORTS) != 0) {
+        body.figures = (ProtobufCBinaryData){.len = sizeof(checked), .data = (uint8_t *)&checked};
+        message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_REPORT;
+        message.report = &body;
+        seqsync__try_send(session, &message);
+    }
+    return 0;
 }

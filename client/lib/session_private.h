@@ -282,7 +282,7 @@ int seqsync__connect(struct seqsync_session *session);
 int seqsync__send(struct seqsync_session *session, Seqsync__Worker__WorkerMessage *message);
 
 /* Sends if that needs no waiting at all; whether it arrives is not known. */
-void seqsync__send_last(struct seqsync_session *session, Seqsync__Worker__WorkerMessage *message);
+void seqsync__try_send(struct seqsync_session *session, Seqsync__Worker__WorkerMessage *message);
 
 /*
  * Sends and waits for the answer, which must have body @body and lives until the next call.

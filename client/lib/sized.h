@@ -31,6 +31,7 @@ struct sized_type {
 #define SIZED_ATTENTION_SHAPE SIZED_TYPE(seqsync_attention_shape, scale)
 #define SIZED_ATTENTION_CALL SIZED_TYPE(seqsync_attention_call, accumulate)
 #define SIZED_ATTENTION_OPERANDS SIZED_TYPE(seqsync_attention_operands, single_head)
+#define SIZED_REPORT SIZED_TYPE(seqsync_report, host)
 #define SIZED_LAYER SIZED_TYPE(seqsync_layer, reserved)
 
 /*

@@ -39,6 +39,9 @@ double job_imbalance(const struct job_view *view, const double *predicted);
 void answer_members(struct driver *driver, const Seqsync__Admin__MemberChange *change,
                     Seqsync__Admin__Answer *answer);
 
+/* --- answer_runs.c: completes @job if it is a run, or a part of one --- */
+void answer_run(struct driver *driver, const struct job_view *view, Seqsync__Admin__Job *job);
+
 /* --- answer_shards.c --- */
 void answer_shards(struct driver *driver, const char *name, uint32_t uid,
                    Seqsync__Admin__Answer *answer);

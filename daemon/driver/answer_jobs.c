@@ -139,11 +139,13 @@ static Seqsync__Admin__Job *answer_job(struct driver *driver, const struct job_v
     job->slurm_job_name = answer_text(driver, "%s", view->slurm_name);
     const struct job_note *stall = notes_find(&driver->notes.verdicts, view->id);
     if (stall != NULL && view->state == JOB_RUNNING) {
-        job->stalled = true;
+        job->stalled = stall->overdue;
+        job->suspended = stall->suspended && stall->cause == NOTE_STOPPED;
         job->step = stall->step; /* a node without ranks does not hear of commits */
         job->waits_for = answer_text(driver, "%s", stall->text);
         job->waits_seconds = (double)stall->ns * 1e-9;
     }
+    answer_run(driver, view, job);
     return job;
 }
 

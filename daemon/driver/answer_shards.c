@@ -238,7 +238,8 @@ void answer_shards(struct driver *driver, const char *name, uint32_t uid,
     const struct job *job = driver_job(driver, found->id);
     const bool planned = job != NULL && job->plan != NULL;
     const bool has_calls = job != NULL && job->call_count > 0;
-    if (!planned && !has_calls && found->id != 0 && !found->stalled) {
+    if (!planned && !has_calls && found->id != 0 && !found->stalled && !found->suspended &&
+        !found->is_run) {
         answer_error(driver, answer, SEQSYNC_ERR_INVALID, "the job has no plan on this node",
                      "ask a node that has ranks of it, after its first step began: seqctl nodes");
         return;

@@ -140,8 +140,15 @@ static void status_jobs(struct driver *driver, Seqsync__Admin__Status *status)
     Seqsync__Admin__Answer all = SEQSYNC__ADMIN__ANSWER__INIT;
 
     answer_jobs(driver, ANSWER_ANY_USER, &all);
+    status->runs = answer_take(driver, all.n_jobs * sizeof(void *));
     for (size_t i = 0; i < all.n_jobs; i++) {
-        const Seqsync__Admin__Job *job = all.jobs[i];
+        Seqsync__Admin__Job *job = all.jobs[i];
+        if (job->part_of[0] != '\0') {
+            continue;
+        }
+        if (job->is_run && strcmp(job->state, "running") == 0 && status->runs != NULL) {
+            status->runs[status->n_runs++] = job;
+        }
         status->jobs_running += strcmp(job->state, "running") == 0;
         status->jobs_forming += strcmp(job->state, "forming") == 0;
         if (strcmp(job->state, "forming") == 0 && job->generation > 0 &&
@@ -264,6 +271,20 @@ static void answer_status(struct driver *driver, Seqsync__Admin__Answer *answer)
 
 /* ---- questions ---- */
 
+static void cancel_with_parts(struct driver *driver, const Seqsync__Admin__Job *job)
+{
+    Seqsync__Admin__Answer all = SEQSYNC__ADMIN__ANSWER__INIT;
+
+    answer_jobs(driver, job->uid, &all);
+    notes_cancel(driver, job->name, job->uid);
+    for (size_t i = 0; i < all.n_jobs; i++) {
+        const Seqsync__Admin__Job *part = all.jobs[i];
+        if (strcmp(part->part_of, job->name) == 0 && strcmp(part->state, "running") == 0) {
+            notes_cancel(driver, part->name, part->uid);
+        }
+    }
+}
+
 static void answer_cancel(struct driver *driver, const struct admin_port *port, const char *name,
                           uint32_t owner, Seqsync__Admin__Answer *answer)
 {
@@ -281,7 +302,7 @@ static void answer_cancel(struct driver *driver, const struct admin_port *port, 
         answer->jobs[answer->n_jobs++] = job;
         log_job(LOG_LEVEL_NOTICE, job->name, -1,
                 answer_text(driver, "job %s: user %u cancels it", job->name, asker));
-        notes_cancel(driver, job->name, job->uid);
+        cancel_with_parts(driver, job);
     }
 }
 

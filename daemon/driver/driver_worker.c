@@ -538,6 +538,9 @@ static void worker_on_message(void *ctx, uint32_t handle, const struct worker_pe
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_COMMIT:
         recv_commit(driver, worker, message->commit);
         return;
+    case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_REPORT:
+        runs_take_report(driver, worker, message->report);
+        return;
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_LEAVE:
         driver_feed(driver, &(struct event){.kind = EVENT_WORKER_LEAVE,
                                             .now_ns = driver_now(driver),

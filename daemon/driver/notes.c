@@ -9,7 +9,6 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define TICK_MS 500
 /* Peers send a heartbeat to each data port at least once a second. Silence is counted in ticks, so
  * that time in which this daemon was suspended does not count. */
 #define SILENT_TICKS 10
@@ -42,6 +41,11 @@ bool notes_is_silent(const struct driver *driver, uint32_t node)
 
     engine_peer(driver->engine, node, &peer);
     return peer.up && peer.silent_ns > 2 * driver->config->ping_ns + SILENT_NS;
+}
+
+bool notes_is_heard(const struct driver *driver, uint32_t node)
+{
+    return peer_is_up(driver, node) && !notes_is_silent(driver, node);
 }
 
 bool notes_port_problem(const struct driver *driver, uint32_t node, bool inbound, char *ret,
@@ -79,7 +83,7 @@ static void watch_ports(struct driver *driver, uint32_t node)
     struct peer_notes *peer = &driver->notes.peers[node];
     const uint32_t before = silent_stripes(driver, node);
     const uint32_t unheard = bulk_take_unheard(driver->bulk, node);
-    const bool up = peer_is_up(driver, node) && !notes_is_silent(driver, node);
+    const bool up = notes_is_heard(driver, node);
     char problem[MESSAGE_TEXT_MAX];
 
     for (uint32_t i = 0; i < WIRE_BULK_STRIPES_MAX; i++) {
@@ -141,6 +145,8 @@ static void send_notes(struct driver *driver, uint32_t node, struct job_note *jo
         to->generation = jobs[i].generation;
         to->reason = jobs[i].reason;
         to->overdue = jobs[i].overdue;
+        to->suspended = jobs[i].suspended;
+        to->suspended_ns = jobs[i].suspended_ns;
         to->text = jobs[i].text;
         to->name = jobs[i].name;
         to->slurm_name = jobs[i].slurm_name;
@@ -210,6 +216,10 @@ void notes_receive(struct driver *driver, uint32_t node, const Seqsync__Peer__No
         feed_cancel(driver, message->cancel->job, message->cancel->uid, node);
         return;
     }
+    if (message->run != NULL) {
+        runs_receive(driver, node, message->run);
+        return;
+    }
     if (message->follows) {
         driver_feed(driver, &(struct event){.kind = EVENT_FOLLOWER,
                                             .now_ns = driver_now(driver),
@@ -229,6 +239,8 @@ void notes_receive(struct driver *driver, uint32_t node, const Seqsync__Peer__No
                                 .min_ranks = from->min_ranks,
                                 .generation = from->generation,
                                 .overdue = from->overdue,
+                                .suspended = from->suspended,
+                                .suspended_ns = from->suspended_ns,
                                 .uid = from->uid,
                                 .world_size = from->world_size,
                                 .node_count = from->node_count};
@@ -239,6 +251,9 @@ void notes_receive(struct driver *driver, uint32_t node, const Seqsync__Peer__No
         if (from->missing.len > 0) {
             memcpy(to->missing.words, from->missing.data, from->missing.len);
         }
+    }
+    if (node == driver->log.conductor) {
+        notes_pause_deadlines(driver);
     }
 }
 
@@ -255,6 +270,13 @@ void notes_forget(struct driver *driver, uint32_t node)
 
 /* ---- the timer ---- */
 
+static bool is_stalled(const struct job_notes *verdicts, uint64_t job)
+{
+    const struct job_note *note = notes_find(verdicts, job);
+
+    return note != NULL && note->overdue;
+}
+
 static void log_changes(const struct driver *driver, const struct job_notes *now)
 {
     const struct job_notes *before = &driver->notes.verdicts;
@@ -262,7 +284,7 @@ static void log_changes(const struct driver *driver, const struct job_notes *now
 
     for (uint32_t i = 0; i < now->count; i++) {
         const struct job_note *note = &now->items[i];
-        if (note->job != 0 && notes_find(before, note->job) == NULL) {
+        if (note->overdue && !is_stalled(before, note->job)) {
             (void)snprintf(line, sizeof(line), "job %s is stalled: it waits for %s", note->name,
                            note->text);
             log_job(LOG_LEVEL_WARNING, note->name, note->rank, line);
@@ -270,7 +292,7 @@ static void log_changes(const struct driver *driver, const struct job_notes *now
     }
     for (uint32_t i = 0; i < before->count; i++) {
         const struct job_note *note = &before->items[i];
-        if (note->job != 0 && notes_find(now, note->job) == NULL) {
+        if (note->overdue && !is_stalled(now, note->job)) {
             (void)snprintf(line, sizeof(line), "job %s is no longer stalled", note->name);
             log_job(LOG_LEVEL_NOTICE, note->name, -1, line);
         }
@@ -298,12 +320,17 @@ static void on_tick(uv_timer_t *timer)
             notes_forget(driver, node);
         }
     }
+    const uint64_t tick_ns = driver_now(driver) - driver->notes.ticked_ns;
+    driver->notes.ticked_ns += tick_ns;
+    driver->notes.ticks++;
+    runs_tick(driver);
     uint32_t count = notes_report(driver, jobs);
     if (driver_conducts(driver)) {
         keep(&driver->notes.peers[driver->node].jobs, jobs, count);
-        count = notes_judge(driver, jobs);
+        count = notes_judge(driver, tick_ns, jobs);
         log_changes(driver, &(struct job_notes){.items = jobs, .count = count});
         keep(&driver->notes.verdicts, jobs, count);
+        notes_pause_deadlines(driver);
     }
     for (uint32_t node = 0; node < driver->node_count; node++) {
         if (node != driver->node) {
@@ -317,7 +344,8 @@ void notes_open(struct driver *driver)
 {
     uv_timer_init(driver->loop, &driver->notes.timer);
     driver->notes.timer.data = driver;
-    uv_timer_start(&driver->notes.timer, on_tick, TICK_MS, TICK_MS);
+    driver->notes.ticked_ns = driver_now(driver);
+    uv_timer_start(&driver->notes.timer, on_tick, NOTES_TICK_MS, NOTES_TICK_MS);
 }
 
 void notes_close(struct driver *driver)
@@ -325,5 +353,6 @@ void notes_close(struct driver *driver)
     for (uint32_t node = 0; node < driver->node_count; node++) {
         notes_forget(driver, node);
     }
+    runs_close(driver);
     uv_close((uv_handle_t *)&driver->notes.timer, NULL);
 }

@@ -2,17 +2,21 @@
  * What daemons tell each other about health, beside the engine: losing a note changes no job.
  *
  * Twice a second, each node tells the coordinator which of its jobs make no progress, and tells a
- * peer whose data does not arrive. The coordinator tells every node which jobs are stalled and
- * which are forming. Nothing is sent while there is nothing to tell.
+ * peer whose data does not arrive. The coordinator tells every node which jobs are stalled,
+ * suspended or forming. Nothing is sent while there is nothing to tell.
  */
 #ifndef SEQSYNC_DRIVER_NOTES_H
 #define SEQSYNC_DRIVER_NOTES_H
 
 #include "daemon/core/types/engine.h"
+#include "daemon/driver/runs.h"
 #include "proto/frame.h"
 #include "proto/wire.h"
 
 #include <uv.h>
+
+#define NOTES_TICK_MS 500
+#define NOTES_TICK_NS (NOTES_TICK_MS * UINT64_C(1000000))
 
 struct driver;
 
@@ -31,7 +35,9 @@ struct job_note {
     uint64_t step;
     uint32_t cause;
     int32_t rank;
-    bool overdue;
+    bool overdue; /* in a verdict: it is stalled */
+    bool suspended;
+    uint64_t suspended_ns;
     char text[MESSAGE_TEXT_MAX];
     char name[SEQSYNC_NAME_MAX + 1];
     char slurm_name[SEQSYNC_NAME_MAX + 1];
@@ -58,6 +64,9 @@ struct peer_notes {
 
 struct notes {
     uv_timer_t timer;
+    uint64_t ticks;
+    uint64_t ticked_ns; /* when the last one came */
+    struct run *runs;   /* the latest first; at most one for each job of the engine */
     struct peer_notes peers[SEQSYNC_NODES_MAX]; /* the coordinator's own entry has its reports */
     struct job_notes verdicts;                  /* the coordinator's, on every node */
 };
@@ -81,13 +90,29 @@ bool notes_port_problem(const struct driver *driver, uint32_t node, bool inbound
 /* Whether a peer that is still up has missed several pings. */
 bool notes_is_silent(const struct driver *driver, uint32_t node);
 
+/* Whether @node is this one, or is up and not silent. */
+bool notes_is_heard(const struct driver *driver, uint32_t node);
+
+/* --- notes_runs.c --- */
+
+/* At the coordinator: whether there is anything to say about a running run. */
+bool notes_judge_run(const struct driver *driver, const struct run *run,
+                     const struct job_view *view, struct job_note *ret);
+
 /* --- notes_jobs.c --- */
+
+/* Whether a signal or a debugger has stopped the process. */
+bool notes_is_stopped(int32_t pid);
+
+/* Postpones the deadlines of the jobs that the verdicts call suspended, and of their parts. */
+void notes_pause_deadlines(struct driver *driver);
 
 /* Fills @ret[ENGINE_JOBS_MAX] with this node's jobs that make no progress; returns how many. */
 uint32_t notes_report(struct driver *driver, struct job_note *ret);
 
-/* At the coordinator: likewise, with the jobs that are stalled or forming. */
-uint32_t notes_judge(const struct driver *driver, struct job_note *ret);
+/* At the coordinator: likewise, with the jobs that are stalled, suspended or forming, and the runs
+ * that wait for a rank. @tick_ns have passed since the last call. */
+uint32_t notes_judge(const struct driver *driver, uint64_t tick_ns, struct job_note *ret);
 
 /* The nodes that have ranks of a job. */
 void notes_job_nodes(const struct job_view *view, struct rank_set *ret);

@@ -33,8 +33,7 @@ void notes_job_nodes(const struct job_view *view, struct rank_set *ret)
 
 /* ---- on each node ---- */
 
-/* By a signal or a debugger. */
-static bool process_is_stopped(int32_t pid)
+bool notes_is_stopped(int32_t pid)
 {
     char path[32];
     char stat[128] = "";
@@ -55,11 +54,14 @@ static bool blame_stopped(const struct driver *driver, const struct job_view *vi
 {
     struct rank_set stopped;
     struct text text;
+    bool all = true;
 
     rank_set_clear(&stopped);
     for (uint32_t rank = 0; rank < view->rank_count; rank++) {
-        if (view->ranks[rank].joined && process_is_stopped(view->ranks[rank].pid)) {
+        if (view->ranks[rank].joined && notes_is_stopped(view->ranks[rank].pid)) {
             rank_set_add(&stopped, rank);
+        } else if (view->ranks[rank].node == driver->node) {
+            all = false;
         }
     }
     const uint32_t count = rank_set_count(&stopped);
@@ -67,6 +69,7 @@ static bool blame_stopped(const struct driver *driver, const struct job_view *vi
         return false;
     }
     note->cause = NOTE_STOPPED;
+    note->suspended = all;
     note->rank = count == 1 ? (int32_t)rank_set_next(&stopped, 0) : -1;
     text_init(&text, note->text, sizeof(note->text));
     text_ranks(&text, &stopped);
@@ -165,13 +168,22 @@ uint32_t notes_report(struct driver *driver, struct job_note *ret)
 
     for (uint32_t i = 0; i < view_count; i++) {
         struct stall_view stall;
-        if (!engine_job_stall(driver->engine, views[i].id, &stall) ||
-            stall.still_ns < REPORTED_NS) {
+        if (!engine_job_stall(driver->engine, views[i].id, &stall)) {
             continue;
         }
-        struct job_note *note = &ret[count++];
+        struct job_note *note = &ret[count];
         *note = (struct job_note){
             .job = views[i].id, .ns = stall.still_ns, .rank = -1, .overdue = true};
+        /* The ranks of a run also wait where the engine cannot see it. Their reports decide. */
+        if (runs_find(driver, views[i].id) != NULL || runs_owner(driver, &views[i]) != NULL) {
+            count += blame_port(driver, &views[i], note);
+            continue;
+        }
+        const struct job_note *verdict = notes_find(&driver->notes.verdicts, views[i].id);
+        if (stall.still_ns < REPORTED_NS && !(verdict != NULL && verdict->suspended)) {
+            continue;
+        }
+        count++;
         if (!blame_stopped(driver, &views[i], note) && !blame_port(driver, &views[i], note)) {
             note->cause = stall.progress == 0 ? NOTE_RANKS : NOTE_PEERS + stall.progress / 2;
             note->overdue =
@@ -184,6 +196,40 @@ uint32_t notes_report(struct driver *driver, struct job_note *ret)
     return count;
 }
 
+/* Tells the engine that @job and its parts have been suspended for another @ns. */
+static void feed_suspension(struct driver *driver, uint64_t job, uint64_t ns)
+{
+    struct job_view views[ENGINE_JOBS_MAX];
+    uint64_t ids[ENGINE_JOBS_MAX]; /* an event ends the life of the views */
+    const uint32_t view_count = engine_jobs(driver->engine, views, ENGINE_JOBS_MAX);
+    uint32_t count = 0;
+
+    for (uint32_t i = 0; i < view_count && views[i].state == JOB_RUNNING; i++) {
+        const struct run *owner = runs_owner(driver, &views[i]);
+        if (views[i].id == job || (owner != NULL && owner->job == job)) {
+            ids[count++] = views[i].id;
+        }
+    }
+    for (uint32_t i = 0; i < count; i++) {
+        driver_feed(driver, &(struct event){.kind = EVENT_SUSPENDED,
+                                            .now_ns = driver_now(driver),
+                                            .suspended = {.job = ids[i], .ns = ns}});
+    }
+}
+
+/* A verdict has the total, so that all nodes postpone equally even if one misses a note. */
+void notes_pause_deadlines(struct driver *driver)
+{
+    for (uint32_t i = 0; i < driver->notes.verdicts.count; i++) {
+        const struct job_note *note = &driver->notes.verdicts.items[i];
+        struct job_view view;
+        if (note->suspended && engine_job_view(driver->engine, note->job, &view) &&
+            note->suspended_ns > view.suspended_ns) {
+            feed_suspension(driver, note->job, note->suspended_ns - view.suspended_ns);
+        }
+    }
+}
+
 /* ---- at the coordinator ---- */
 
 /* Merges the reports about a running job. Returns whether all its nodes have sent one. */
@@ -194,8 +240,11 @@ static bool merge_reports(const struct driver *driver, const struct job_view *vi
     struct text text = {.at = NULL};
     bool all = true;
 
-    *ret = (struct job_note){
-        .job = view->id, .ns = UINT64_MAX, .step = view->step, .cause = UINT32_MAX};
+    *ret = (struct job_note){.job = view->id,
+                             .ns = UINT64_MAX,
+                             .step = view->step,
+                             .cause = UINT32_MAX,
+                             .suspended = true};
     snprintf(ret->name, sizeof(ret->name), "%s", view->name);
     notes_job_nodes(view, &nodes);
     for (uint32_t node = rank_set_next(&nodes, 0); node != RANK_SET_END;
@@ -207,6 +256,7 @@ static bool merge_reports(const struct driver *driver, const struct job_view *vi
         }
         ret->ns = report->ns < ret->ns ? report->ns : ret->ns;
         ret->overdue |= report->overdue;
+        ret->suspended &= report->suspended;
         if (text.at == NULL || report->cause < ret->cause) {
             ret->cause = report->cause;
             ret->rank = report->rank;
@@ -244,7 +294,23 @@ void notes_of_forming(const struct driver *driver, const struct job_view *view,
     }
 }
 
-uint32_t notes_judge(const struct driver *driver, struct job_note *ret)
+/* Whether there is anything to say about a running job. */
+static bool judge_running(const struct driver *driver, const struct job_view *view,
+                          struct job_note *ret)
+{
+    const struct run *run = runs_find(driver, view->id);
+
+    if (run != NULL) {
+        return notes_judge_run(driver, run, view, ret);
+    }
+    if (!merge_reports(driver, view, ret) || runs_owner(driver, view) != NULL) {
+        return false;
+    }
+    ret->overdue = ret->overdue && ret->ns >= STALLED_NS && !ret->suspended;
+    return ret->overdue || ret->suspended;
+}
+
+uint32_t notes_judge(const struct driver *driver, uint64_t tick_ns, struct job_note *ret)
 {
     struct job_view views[ENGINE_JOBS_MAX];
     const uint32_t view_count = engine_jobs(driver->engine, views, ENGINE_JOBS_MAX);
@@ -255,8 +321,9 @@ uint32_t notes_judge(const struct driver *driver, struct job_note *ret)
         if (views[i].state == JOB_FORMING) {
             notes_of_forming(driver, &views[i], note);
             count++;
-        } else if (views[i].state == JOB_RUNNING && merge_reports(driver, &views[i], note)) {
-            count += note->overdue && note->ns >= STALLED_NS;
+        } else if (views[i].state == JOB_RUNNING && judge_running(driver, &views[i], note)) {
+            note->suspended_ns = note->suspended ? views[i].suspended_ns + tick_ns : 0;
+            count++;
         }
     }
     return count;

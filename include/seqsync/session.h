@@ -215,6 +215,18 @@ void seqsync_session_counters(const struct seqsync_session *session,
                               struct seqsync_session_counters *ret);
 
 /*
+ * Reports this rank's progress. seqctl then shows the session's job as one run, in place of the
+ * jobs that the reports name. Every rank must report at least once a second, also while it waits.
+ *
+ * Never waits: the report is dropped if the daemon is behind or of release 0.6 or older. INVALID
+ * leaves the session as it was.
+ */
+int seqsync_report_send(struct seqsync_session *session, const struct seqsync_report *report);
+
+/* Returns the number that stands for @name in a report. */
+uint32_t seqsync_report_key(const char *name);
+
+/*
  * For profilers: the calling thread calls @observer before and after each of its waits for K/V,
  * dK/dV, a bucket or a collective of collective.h that has a group. NULL ends that. The observer
  * must not call this library.

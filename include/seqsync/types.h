@@ -245,6 +245,36 @@ struct seqsync_call_rates {
     uint64_t local_rate; /* bytes per second that a rank receives from others on its node */
 };
 
+#define SEQSYNC_REPORT_KEYS_MAX 32
+
+/* How many collectives a rank has begun in one communicator of any library, modulo 2^32. */
+struct seqsync_report_counter {
+    uint32_t key; /* equal on the communicator's members, and on no other rank */
+    uint32_t begun;
+};
+
+/* The progress of one rank, for seqsync_report_send(). Totals count from the start of the run. */
+struct seqsync_report {
+    size_t size;            /* sizeof(struct seqsync_report) */
+    uint64_t steps;         /* of the optimizer */
+    uint64_t step_tokens;   /* of its own batches in the last step; 0 = unknown */
+    uint64_t step_ns;       /* of the last step */
+    uint64_t usual_step_ns; /* 0 = unknown */
+    uint64_t batches;
+    uint64_t split_batches;
+    uint64_t summed_bytes; /* of its gradients, by the daemon */
+    uint64_t peak_bytes;   /* of memory */
+    uint64_t still_ns;     /* since it last made progress */
+    uint64_t idle_ns;      /* since it last used a processor */
+    uint32_t group_size;   /* consecutive ranks that split a batch; at least 1 */
+    uint32_t may_wait;     /* not 0: for another rank, whatever the counters show */
+    uint32_t job_count;
+    uint32_t counter_count;
+    uint32_t jobs[SEQSYNC_REPORT_KEYS_MAX]; /* seqsync_report_key() of the names of its jobs */
+    struct seqsync_report_counter counters[SEQSYNC_REPORT_KEYS_MAX];
+    char host[SEQSYNC_NAME_MAX + 1]; /* padded with NUL; "" = its node's name */
+};
+
 /* What limits the plan of seqsync_turns_plan(). Borrowed during the call. */
 struct seqsync_turns {
     uint64_t weight_bytes; /* that all ranks exchange in each pass, if the weights are sharded */

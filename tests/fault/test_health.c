@@ -244,8 +244,8 @@ static void cancel_ends_running_and_forming_jobs_from_any_node(void **state)
         wait_for(node, WORDS("jobs"), "running");
         expect(out, " =my run");
         assert_int_equal(ctl(node, WORDS("jobs", "-o", "csv")), 0);
-        expect(out, ",GEN,REASON,USER,AGE,SLURM NAME\n");
-        expect(out, ",\"'=my run\"\n");
+        expect(out, ",GEN,REASON,USER,AGE,SLURM NAME,SPLIT,SUMMED,PEAK\n");
+        expect(out, ",\"'=my run\",,,\n");
         assert_int_equal(ctl(node, WORDS("cancel", "run")), 0);
         for (uint32_t rank = 0; rank < RANKS; rank++) {
             expect_failure(job.workers[rank], "job run was cancelled with seqctl on node-");

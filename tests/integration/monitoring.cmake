@@ -14,3 +14,8 @@ add_dependencies(test_metrics scenario_worker seqsyncd seqctl)
 add_dependencies(test_doctor seqsyncd seqctl seqsync_attention)
 add_test(NAME test_journal COMMAND ${here}/journal.sh $<TARGET_FILE:seqsyncd> $<TARGET_FILE:scenario_worker>)
 set_tests_properties(test_journal PROPERTIES LABELS "integration;no-asan" TIMEOUT 120 SKIP_RETURN_CODE 77)
+seqsync_program(run_worker SOURCES ${here}/run_worker.c LINK seqsync Threads::Threads)
+seqsync_test(test_runs LABEL integration thorough TIMEOUT 300
+    SAMPLE_CASES "any_node_*"
+    SOURCES ${here}/test_runs.c LINK seqsync_test_support)
+add_dependencies(test_runs run_worker seqsyncd seqctl)

@@ -14,7 +14,7 @@ SOURCES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts): path.read_text()
     for path in ROOT.rglob("*.py")
 }
-SESSION = "_holds _run_job _session _launching.launch _launching.progress _waits"
+SESSION = "_holds _report _run_job _session _launching.launch _launching.progress _waits"
 LAYERS = "torch._plan torch._transport torch._kernels torch._core"
 EVERYWHERE = "torch._internals.compat", "torch._internals.fsdp1", "torch._internals.private_names"
 # What a module may import of the package besides `errors`, `_patches`, `EVERYWHERE` and its own

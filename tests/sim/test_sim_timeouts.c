@@ -171,6 +171,46 @@ static void a_timeout_above_the_limit_is_refused(void **state)
     }
 }
 
+static void a_job_outlasts_the_suspension_of_its_workers_at_any_instant(void **state)
+{
+    (void)state;
+    for (uint32_t seed = 1; seed <= 4; seed++) {
+        struct sim *sim = sim_new(seed, 3);
+        struct sim_script script = plain;
+        script.think_us = 5000;
+        sim_start(sim, &script);
+        while (sim_outcome(sim, "job", 0)->state == SIM_RUNNING) {
+            sim_elapse_ms(sim, 1);
+            if (sim_outcome(sim, "job", 0)->step_timeout_ms != 0) { /* the job has formed */
+                sim_suspend_workers(sim, "job", 3 * SIM_STEP_MS);
+            }
+        }
+        assert_true(sim_run(sim));
+        for (uint32_t rank = 0; rank < RANKS; rank++) {
+            assert_string_equal(sim_outcome(sim, "job", rank)->text, "");
+            assert_int_equal(sim_outcome(sim, "job", rank)->state, SIM_DONE);
+        }
+        sim_free(sim);
+    }
+}
+
+static void a_deadline_goes_on_after_a_suspension(void **state)
+{
+    struct sim *sim = sim_new(1, 3);
+    struct sim_script script = plain;
+
+    (void)state;
+    script.fault = (struct sim_fault){.kind = SIM_FAULT_HANG, .rank = RANKS - 1, .step = 2};
+    sim_start(sim, &script);
+    sim_elapse_ms(sim, SIM_STEP_MS / 2);
+    sim_suspend_workers(sim, "job", LONG_MS);
+    sim_elapse_ms(sim, SIM_STEP_MS / 2);
+    expect_running(sim, "job", RANKS - 1);
+    sim_elapse_ms(sim, 1500);
+    expect_timeout(sim, "job", RANKS - 1, "within 8 s", "SEQSYNC_STEP_TIMEOUT");
+    sim_free(sim);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -179,6 +219,8 @@ int main(void)
         cmocka_unit_test(the_longest_join_timeout_holds_for_earlier_and_later_ranks),
         cmocka_unit_test(a_default_is_cut_to_the_limit_and_never_lowers),
         cmocka_unit_test(a_timeout_above_the_limit_is_refused),
+        cmocka_unit_test(a_job_outlasts_the_suspension_of_its_workers_at_any_instant),
+        cmocka_unit_test(a_deadline_goes_on_after_a_suspension),
     };
 
     return cmocka_run_group_tests_name("sim_timeouts", tests, NULL, NULL);

@@ -493,6 +493,10 @@ static bool sim_turn(struct sim *sim, uint64_t until_ns)
     sim->now_ns = next_ns > sim->now_ns ? next_ns : sim->now_ns;
     if (item_ns <= tick_ns) {
         struct sim_item *item = pop(sim);
+        if (item->kind == ITEM_WORKER && sim->now_ns < sim->resumed_ns) {
+            sim_push(sim, item, sim->resumed_ns - sim->now_ns);
+            return true;
+        }
         deliver(sim, item);
         item_free(item);
         return true;
@@ -735,6 +739,23 @@ void sim_suspend(struct sim *sim, uint32_t ms)
     for (uint32_t i = 0; i < sim->node_count; i++) {
         if (sim->nodes[i].alive) {
             sim_step(&sim->nodes[i], &(struct event){.kind = EVENT_TICK});
+        }
+    }
+}
+
+void sim_suspend_workers(struct sim *sim, const char *job, uint32_t ms)
+{
+    sim->resumed_ns = sim->now_ns + ms * SIM_MS;
+    while (sim->now_ns < sim->resumed_ns) {
+        uint64_t id = 0;
+        sim_elapse_ms(sim, SIM_PING_MS);
+        for (uint32_t node = 0; node < sim->node_count && id == 0; node++) {
+            id = sim_job_id(sim, node, job);
+        }
+        for (uint32_t node = 0; node < sim->node_count; node++) {
+            sim_feed(
+                sim, node,
+                &(struct event){.kind = EVENT_SUSPENDED, .suspended = {id, SIM_PING_MS * SIM_MS}});
         }
     }
 }

@@ -161,6 +161,8 @@ void sim_lose_transfers(struct sim *sim, uint32_t from, uint32_t to);
 void sim_break(struct sim *sim, uint32_t from, uint32_t to, uint32_t ms);
 /* Everything stands still, daemons, workers and links: a suspended job. */
 void sim_suspend(struct sim *sim, uint32_t ms);
+/* All workers are stopped for @ms. The daemons run on, and learn that @job is suspended. */
+void sim_suspend_workers(struct sim *sim, const char *job, uint32_t ms);
 /* How long a message may take at most, in microseconds. */
 void sim_latency(struct sim *sim, uint32_t max_us);
 /* How much longer than a message a transfer takes at least, in microseconds. */

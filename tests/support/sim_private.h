@@ -245,6 +245,7 @@ struct sim {
     uint32_t latency_us;
     uint32_t transfer_lag_us;
     bool stalls_collectives;
+    uint64_t resumed_ns; /* no worker runs before */
     struct sim_node nodes[SIM_NODES_MAX];
     uint64_t deadlines_ns[SIM_NODES_MAX]; /* of the engines, since their last step */
     bool cut[SIM_NODES_MAX][SIM_NODES_MAX];

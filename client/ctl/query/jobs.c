@@ -7,13 +7,16 @@
 #include "client/ctl/query/groups.h"
 #include "client/ctl/query/hidden.h"
 #include "client/ctl/query/query.h"
+#include "client/ctl/query/runs.h"
 
 #include <math.h>
 #include <pwd.h>
 #include <string.h>
 
 #define JOBS_GENERATION_COLUMN 22 /* shown when a job is elastic */
-#define JOBS_SPARK_CELLS 12       /* last losses that are drawn */
+#define JOBS_RUN_COLUMN 27        /* the first of those that are shown when a job is a run */
+#define JOBS_RUN_COLUMNS 3
+#define JOBS_SPARK_CELLS 12 /* last losses that are drawn */
 
 static const struct table_column columns[] = {
     {"JOB", 0},
@@ -43,6 +46,9 @@ static const struct table_column columns[] = {
     {"USER", 0},
     {"AGE", TABLE_RIGHT},
     {"SLURM NAME", 0},
+    [JOBS_RUN_COLUMN] = {"SPLIT", TABLE_RIGHT | TABLE_WIDE},
+    {"SUMMED", TABLE_RIGHT | TABLE_WIDE},
+    {"PEAK", TABLE_RIGHT | TABLE_WIDE},
     {"REASON", TABLE_TRUNC | TABLE_NO_CSV},
 };
 
@@ -66,7 +72,10 @@ static const char *user_name(char *out, size_t size, uint32_t uid)
 
 const char *job_state(const Seqsync__Admin__Job *job)
 {
-    return job->stalled ? "stalled" : job->state;
+    if (job->stalled) {
+        return "stalled";
+    }
+    return job->suspended ? "suspended" : job->state;
 }
 
 static void reason_cell(struct table *table, const Seqsync__Admin__Job *job)
@@ -76,7 +85,9 @@ static void reason_cell(struct table *table, const Seqsync__Admin__Job *job)
     if (job->stalled) {
         table_cell(table, "stalled for %s: waits for %s",
                    text_duration(time, sizeof(time), job_ns(job->waits_seconds)), job->waits_for);
-    } else if (strcmp(job->state, "forming") == 0 && job->waits_for[0] != '\0') {
+    } else if (job->part_of[0] != '\0' && job->reason[0] == '\0') {
+        table_cell(table, "part of %s", job->part_of);
+    } else if ((job->is_run || strcmp(job->state, "forming") == 0) && job->waits_for[0] != '\0') {
         table_cell(table, "waits for %s%s%s", job->waits_for, job->regroup_reason[0] ? "; " : "",
                    job->regroup_reason);
     } else if (strcmp(job->state, "running") == 0 && job->regroup_reason[0] != '\0') {
@@ -107,7 +118,8 @@ json_t *job_json(const Seqsync__Admin__Job *job)
     char user[64];
     return json_pack(
         "{s:I, s:o, s:I, s:o, s:I, s:I, s:I, s:I, s:o, s:o, s:o, s:o, s:o, s:o, s:o, "
-        "s:o, s:o, s:o, s:o, s:o, s:b, s:o, s:I, s:o, s:o, s:o, s:I, s:I, s:I, s:o}",
+        "s:o, s:o, s:o, s:o, s:o, s:b, s:o, s:I, s:o, s:o, s:o, s:I, s:I, s:I, s:o, "
+        "s:b, s:o, s:o}",
         "id", (json_int_t)job->id, "name", text_json(job->name), "generation",
         (json_int_t)job->generation, "state", text_json(job->state), "step", (json_int_t)job->step,
         "world_size", (json_int_t)job->world_size, "node_count", (json_int_t)job->node_count,
@@ -123,7 +135,8 @@ json_t *job_json(const Seqsync__Admin__Job *job)
         text_json_number(job->age_seconds), "slurm_job_name", text_json(job->slurm_job_name),
         "min_ranks", (json_int_t)job->min_ranks, "wanted_ranks", (json_int_t)job->wanted_ranks,
         "present_ranks", (json_int_t)job->present_ranks, "regroup_reason",
-        text_json(job->regroup_reason));
+        text_json(job->regroup_reason), "suspended", job->suspended, "part_of",
+        text_json(job->part_of), "run", runs_json(job));
 }
 
 enum table_mood job_mood(const Seqsync__Admin__Job *job)
@@ -198,6 +211,7 @@ static void jobs_row(struct table *table, const struct ctl *ctl, const Seqsync__
     table_cell(table, "%s", user_name(text, sizeof(text), job->uid));
     table_duration(table, job_ns(job->age_seconds));
     table_cell(table, "%s", job->slurm_job_name[0] != '\0' ? job->slurm_job_name : "-");
+    runs_cells(table, job);
     reason_cell(table, job);
 }
 
@@ -217,10 +231,15 @@ int jobs_run(struct ctl *ctl, struct error *error)
             if (ask.answer->jobs[i]->min_ranks != 0) {
                 shown[JOBS_GENERATION_COLUMN].flags &= ~TABLE_WIDE;
             }
+            for (size_t k = 0; k < JOBS_RUN_COLUMNS && ask.answer->jobs[i]->is_run; k++) {
+                shown[JOBS_RUN_COLUMN + k].flags &= ~TABLE_WIDE;
+            }
         }
         struct table *table = table_new(shown, sizeof(columns) / sizeof(columns[0]));
         for (size_t i = 0; i < ask.answer->n_jobs; i++) {
-            jobs_row(table, ctl, ask.answer->jobs[i]);
+            if (ctl->format != CTL_TABLE || ask.answer->jobs[i]->part_of[0] == '\0') {
+                jobs_row(table, ctl, ask.answer->jobs[i]);
+            }
         }
         status = table_print(table, ctl, error);
         table_free(table);

@@ -10,7 +10,7 @@
 /* NULL if out of memory. */
 json_t *job_json(const Seqsync__Admin__Job *job);
 
-/* For people: "stalled", or the state. */
+/* For people: "stalled", "suspended", or the state. */
 const char *job_state(const Seqsync__Admin__Job *job);
 
 /* Of an answer's seconds; 0 if they are out of range. */

@@ -10,6 +10,7 @@
 #include "client/ctl/query/hidden.h"
 #include "client/ctl/query/jobs.h"
 #include "client/ctl/query/query.h"
+#include "client/ctl/query/runs.h"
 
 #include <stdarg.h>
 #include <string.h>
@@ -287,6 +288,13 @@ static void shards_title(const struct ctl *ctl, const Seqsync__Admin__Shards *sh
     if (shards->n_shards > 0) {
         plan_title(ctl, shards);
     }
+    if (job->is_run) {
+        char summary[WIDTH];
+        title_line(ctl, "%s", runs_summary(summary, sizeof(summary), job));
+    }
+    if (job->part_of[0] != '\0') {
+        title_line(ctl, "part of %s, which has the script's steps and rank numbers", job->part_of);
+    }
     if (job->verdict) {
         title_line(ctl, "parity check in step %llu: the loss differs by %.1e, gradients by %.1e",
                    (unsigned long long)job->verdict->step, job->verdict->loss,
@@ -313,6 +321,7 @@ static int shards_text(const struct ctl *ctl, const Seqsync__Admin__Shards *shar
 {
     bool for_people = ctl->format == CTL_TABLE || ctl->format == CTL_WIDE;
     const bool titled = for_people && shards->job && !ctl->no_headers;
+    const bool is_run = shards->job && shards->job->is_run;
     if (titled) {
         shards_title(ctl, shards);
         if (shards->n_calls > 0) {
@@ -322,10 +331,13 @@ static int shards_text(const struct ctl *ctl, const Seqsync__Admin__Shards *shar
                 return printed;
             }
         }
-        if (shards->n_shards == 0) {
+        if (shards->n_shards == 0 && !is_run) {
             return EX_OK; /* it is forming, or has no plan on this node */
         }
         fputc('\n', ctl->out);
+    }
+    if (is_run) {
+        return runs_print(ctl, shards->job, error);
     }
     struct table *table = table_new(columns, sizeof(columns) / sizeof(columns[0]));
     table_limit(table, WIDTH);

@@ -2,7 +2,9 @@
 #include "client/ctl/common/ask.h"
 #include "client/ctl/common/show.h"
 #include "client/ctl/common/text.h"
+#include "client/ctl/query/jobs.h"
 #include "client/ctl/query/query.h"
+#include "client/ctl/query/runs.h"
 
 #include <string.h>
 
@@ -26,9 +28,13 @@ static json_t *status_json(const status_t *status)
                               json_pack("{s:o, s:o}", "code", json_stringn(text, code), "text",
                                         text_json(text + code + strspn(text + code, " "))));
     }
+    json_t *runs = json_array();
+    for (size_t i = 0; i < status->n_runs; i++) {
+        json_array_append_new(runs, job_json(status->runs[i]));
+    }
     return json_pack(
         "{s:s, s:o, s:o, s:I, s:o, s:o, s:o, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:I, s:I, "
-        "s:I, s:I, s:I, s:I, s:I, s:I}",
+        "s:I, s:I, s:I, s:I, s:I, s:I, s:o}",
         "schema", "seqctl.status/1", "node", text_json(status->node), "version",
         text_json(status->version), "uptime_ns", (json_int_t)status->uptime_ns, "health",
         text_json(status->health), "problems", problems, "conductor", text_json(status->conductor),
@@ -41,7 +47,8 @@ static json_t *status_json(const status_t *status)
         "rejected_frames", (json_int_t)status->rejected_frames, "checksum_errors",
         (json_int_t)status->checksum_errors, "loop_rescues", (json_int_t)status->loop_rescues,
         "unexpected_frames", (json_int_t)status->unexpected_frames, "duplicate_frames",
-        (json_int_t)status->duplicate_frames, "resent_frames", (json_int_t)status->resent_frames);
+        (json_int_t)status->duplicate_frames, "resent_frames", (json_int_t)status->resent_frames,
+        "runs", runs);
 }
 
 static void status_health(const struct ctl *ctl, const status_t *status)
@@ -83,6 +90,12 @@ static void status_text(const struct ctl *ctl, const status_t *status)
     fprintf(out, " nodes     %u up   %u down\n", status->nodes_up, status->nodes_down);
     fprintf(out, " jobs      %u running   %u forming        workers  %u connected\n",
             status->jobs_running, status->jobs_forming, status->workers);
+    for (size_t i = 0; i < status->n_runs; i++) {
+        const Seqsync__Admin__Job *run = status->runs[i];
+        char summary[128];
+        fprintf(out, " run       %s   %s   step %llu\n           %s\n", run->name, job_state(run),
+                (unsigned long long)run->step, runs_summary(summary, sizeof(summary), run));
+    }
     fprintf(out, " arena     %s of %s  %s %.0f%%\n", text_bytes(a, sizeof(a), status->arena_bytes),
             text_bytes(b, sizeof(b), status->arena_limit_bytes),
             text_bar(bar, sizeof(bar), fraction, 10, ctl->ascii), 100 * fraction);

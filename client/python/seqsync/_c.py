@@ -28,6 +28,7 @@ SHARDED, REPLICATED, PARTIAL = range(1, 4)
 SPACE_TOKENS, SPACE_CONTEXT, SPACE_TOKENS_2, SPACE_TOKENS_3 = range(4)
 NONFINITE_PASS = 2
 TOKENS_MAX = 1 << 28
+REPORT_KEYS_MAX = 32
 TOKEN_WORK_MAX = 1 << 24
 WORKLOAD_SIZE_MAX = 4096
 BAND_NONE_LOW = -(1 << 63)
@@ -140,6 +141,22 @@ class Turns(ctypes.Structure):
 class CallGroup(ctypes.Structure):
     _fields_ = _fields(c_uint32, "first_rank rank_count") + _fields(
         c_double, "seconds whole_seconds"
+    )
+
+
+class ReportCounter(ctypes.Structure):
+    _fields_ = _fields(c_uint32, "key begun")
+
+
+class Report(ctypes.Structure):
+    _fields_ = (
+        _fields(c_size_t, "size")
+        + _fields(c_uint64, "steps step_tokens step_ns usual_step_ns batches split_batches")
+        + _fields(c_uint64, "summed_bytes peak_bytes still_ns idle_ns")
+        + _fields(c_uint32, "group_size may_wait job_count counter_count")
+        + _fields(c_uint32 * REPORT_KEYS_MAX, "jobs")
+        + _fields(ReportCounter * REPORT_KEYS_MAX, "counters")
+        + _fields(ctypes.c_char * 64, "host")
     )
 
 
@@ -261,6 +278,11 @@ _SIGNATURES = {
     "bucket_buffer": "p:pi",
     "gradient_contribute": "i:pil",
     "bucket_wait": "i:pipp",
+    "buffer_create": "i:plp",
+    "buffer_data": "p:p",
+    "buffer_free": "p:p",
+    "report_key": "i:s",
+    "report_send": "i:pp",
     "residual_take": "i:pip",
     "all_reduce": "i:pplii",
     "all_reduce_among": "i:pppplii",

@@ -12,6 +12,7 @@ import re
 import sys
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, NamedTuple
 
@@ -33,6 +34,7 @@ _UUID = re.compile(rb"\b([0-9a-f]{8})(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b")
 
 after_exit: list[Callable[[], None]] = []  # run at exit, once all sessions have left
 _open: list[Session] = []
+_latest_jobs: deque[bytes] = deque(maxlen=_c.REPORT_KEYS_MAX)
 _explicit: tuple[int, int] | None = None
 _elastic: bool | None = None  # whether this process's jobs are elastic, once it has one
 
@@ -78,6 +80,15 @@ def _defaults() -> _c.SessionDefaults:
 def launched_ranks() -> tuple[int, int]:
     """The rank and the world size that a new session would have."""
     return _ranks(None, None, _defaults())
+
+
+def open_sessions() -> list[Session]:
+    return [x for x in list(_open) if not x.closed]
+
+
+def job_names() -> list[bytes]:
+    """The daemon's names for this process's open jobs, and then for its latest other ones."""
+    return list(dict.fromkeys([x._options.job for x in open_sessions()] + list(_latest_jobs)))
 
 
 def reconnectable() -> list[Session]:
@@ -252,6 +263,7 @@ class Session:
             self.ledger.members = [*range(self.first_rank, self.first_rank + self.world_size)]
         _install_hooks(os.getpid())
         _open.append(self)
+        _latest_jobs.appendleft(options.job)
         try:
             self._connect(options, daemon.is_shared)
             self.step_timeout: float = self.query("session_step_timeout_ms", self) / 1000

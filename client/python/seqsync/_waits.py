@@ -73,6 +73,38 @@ _users: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 _threads: dict[threading.Thread, threading.Event] = {}
 
 
+class _Clock:
+    """Counts the time for which this process has run, and knows when it last waited for a rank."""
+
+    def __init__(self) -> None:
+        self._reading = time.monotonic(), 0.0  # one value, since any thread may replace it
+        self._waited_at = -_GAP_SECONDS
+
+    def running_time(self) -> float:
+        """Returns seconds that pause while the process is suspended.
+
+        A suspension shows as a gap between two calls, so a wait must call it every second.
+        """
+        before, paused = self._reading
+        now = time.monotonic()
+        paused += max(now - before - _GAP_SECONDS, 0)
+        self._reading = now, paused
+        return now - paused
+
+    def note_wait(self) -> None:
+        """Keeps `seqctl` from taking this rank for late, for the next moments."""
+        self._waited_at = time.monotonic()
+
+    def is_waiting(self) -> bool:
+        return time.monotonic() - self._waited_at < _GAP_SECONDS
+
+
+_clock = _Clock()
+running_time = _clock.running_time
+note_wait = _clock.note_wait
+is_waiting = _clock.is_waiting
+
+
 class Need(NamedTuple):
     """A wait ends only after each of `ranks` has entered `kind` `number` times."""
 
@@ -214,6 +246,7 @@ class Wait:
     def tick(self) -> Wait:
         """Logs if a message is due, and raises `Error` if no rank can go on. Returns this wait, or
         a new one after a gap."""
+        note_wait()
         if self._is_stale:
             return Wait(self._ledger, self._need, self._operation)
         self._ticked = time.monotonic()

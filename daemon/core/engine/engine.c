@@ -669,6 +669,15 @@ static void on_peer_silent(struct engine *engine, uint32_t node)
     }
 }
 
+static void on_suspended(struct engine *engine, const struct event *event)
+{
+    struct engine_job *job = find_job(engine, event->suspended.job);
+
+    if (job != NULL && engine_job_is_live(job)) {
+        engine_job_suspended(engine, job, event->suspended.ns);
+    }
+}
+
 static void on_tick(struct engine *engine)
 {
     const uint32_t lost = liveness_expire(&engine->liveness, engine->now_ns);
@@ -787,6 +796,9 @@ void engine_step(struct engine *engine, const struct event *event, struct action
         break;
     case EVENT_CANCEL:
         on_cancel(engine, event);
+        break;
+    case EVENT_SUSPENDED:
+        on_suspended(engine, event);
         break;
     case EVENT_COMMITTED:
         on_committed(engine, event->entry);

@@ -20,6 +20,9 @@ uint64_t engine_deadline_ns(const struct engine *engine);
  * count, at most max. */
 uint32_t engine_jobs(const struct engine *engine, struct job_view *ret_jobs, uint32_t max);
 
+/* The running or ended job @id; false if it is not known here. */
+bool engine_job_view(const struct engine *engine, uint64_t id, struct job_view *ret);
+
 /*
  * For whom or what job @id waits, as far as this node knows, and what they did last: "rank 2 on
  * node-b; last: return 0 of step 18, lacks a contribution to bucket 0". "" if for nothing, or the

@@ -104,6 +104,17 @@ uint32_t engine_jobs(const struct engine *engine, struct job_view *ret_jobs, uin
     return count;
 }
 
+bool engine_job_view(const struct engine *engine, uint64_t id, struct job_view *ret)
+{
+    for (uint32_t i = 0; i < engine->slots; i++) {
+        if (engine->jobs[i] != NULL && engine->jobs[i]->id == id) {
+            report_view_job(engine->jobs[i], engine->now_ns, ret);
+            return true;
+        }
+    }
+    return false;
+}
+
 uint64_t engine_job_waits(const struct engine *engine, uint64_t id, char *ret, size_t size)
 {
     for (uint32_t i = 0; i < engine->slots; i++) {

@@ -88,6 +88,7 @@ struct engine_job {
     bool tables_idle;   /* ended: its tables go at the next event */
     struct job_end end; /* failing, FAILED, ENDED */
     uint64_t ended_ns;
+    uint64_t suspended_ns;      /* for how long all its ranks have been stopped, in total */
     bool registering;           /* some local rank has, not all */
     uint64_t registering_ns;    /* since when */
     uint64_t fail_deadline_ns;  /* if failing */
@@ -212,6 +213,9 @@ void engine_job_end(struct engine *engine, struct engine_job *job, const struct 
 /* The next instant at which the job must be looked at, and the look. */
 uint64_t engine_job_deadline_ns(const struct engine *engine, const struct engine_job *job);
 void engine_job_tick(struct engine *engine, struct engine_job *job);
+
+/* All its ranks have been stopped for @ns, which no wait for a rank counts. */
+void engine_job_suspended(const struct engine *engine, struct engine_job *job, uint64_t ns);
 
 /* For whom or what the job waits, as far as this node knows, with what they did last, "" if for
  * nothing; for how long. */

@@ -186,6 +186,40 @@ uint64_t engine_job_deadline_ns(const struct engine *engine, const struct engine
     return deadline;
 }
 
+/* Moves an instant by @ns, but not beyond @latest_ns. UINT64_MAX stands for never. */
+static void postpone(uint64_t *at_ns, uint64_t ns, uint64_t latest_ns)
+{
+    if (*at_ns != UINT64_MAX) {
+        *at_ns = engine_earlier(engine_after(*at_ns, ns), latest_ns);
+    }
+}
+
+void engine_job_suspended(const struct engine *engine, struct engine_job *job, uint64_t ns)
+{
+    const uint64_t now_ns = engine->now_ns;
+    const uint64_t latest_ns = engine_after(now_ns, job->step_timeout_ns + engine_grace_ns(job));
+    struct conduct *conduct = job->conduct;
+
+    job->suspended_ns += ns;
+    postpone(&job->registering_ns, ns, now_ns);
+    postpone(&job->collecting_ns, ns, now_ns);
+    postpone(&job->step.entered_ns, ns, now_ns);
+    postpone(&job->stall.active_ns, ns, now_ns);
+    for (uint32_t i = 0; i < job->collectives_open.count; i++) {
+        postpone(&job->collectives_open.items[i].begun_ns, ns, now_ns);
+        postpone(&job->collectives_open.items[i].since_ns, ns, now_ns);
+    }
+    if (conduct == NULL) {
+        return;
+    }
+    for (uint32_t kind = 0; kind < GATHER_KINDS_N; kind++) {
+        postpone(&conduct->gathers[kind].deadline_ns, ns, latest_ns);
+    }
+    for (uint32_t i = 0; i < conduct->meetings.count; i++) {
+        postpone(&conduct->meetings.items[i].deadline_ns, ns, latest_ns);
+    }
+}
+
 void engine_job_tick(struct engine *engine, struct engine_job *job)
 {
     struct job_wait waits[2];

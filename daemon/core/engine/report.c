@@ -128,6 +128,8 @@ void report_view_job(const struct engine_job *job, uint64_t now_ns, struct job_v
     }
     *ret = (struct job_view){
         .id = job->id,
+        .born_ns = job->born_ns,
+        .suspended_ns = job->suspended_ns,
         .generation = job->generation,
         .name = job->name,
         .slurm_name = job->slurm_name,

@@ -210,6 +210,7 @@ enum event_kind {
     EVENT_COLLECTED,  /* answer to ACTION_COLLECT */
     EVENT_JOB_BROKEN, /* io cannot serve the job any more, e.g. a damaged transfer */
     EVENT_ACTIVE,     /* its ranks have done collectives among themselves */
+    EVENT_SUSPENDED,  /* all its ranks have been stopped for some more time */
     EVENT_WORKER_LAYERS,
     EVENT_WORKER_PAUSE, /* see pause.h */
     EVENT_DRAIN,        /* this daemon wants to stop; repeated while it waits for a job */
@@ -399,6 +400,10 @@ struct event {
             uint64_t job;
             uint64_t count;
         } active;
+        struct {
+            uint64_t job;
+            uint64_t ns;
+        } suspended;
         struct {
             uint32_t worker;
             bool paused;
@@ -610,6 +615,8 @@ struct job_view {
     uint32_t wanted_ranks; /* world_size, or more in an elastic job */
     const char *regrouped; /* why its last generation ended; NULL or "" = none did */
     uint64_t age_ns;       /* since its first rank joined; of an ended job, until its end */
+    uint64_t born_ns;      /* that instant, for comparisons; not of a forming job */
+    uint64_t suspended_ns; /* the sum of its EVENT_SUSPENDED */
     uint32_t world_size;
     uint32_t rank_count; /* entries of ranks */
     const struct rank_view *ranks;

@@ -173,7 +173,7 @@ static void csv_has_plain_numbers(void **state)
     f->ctl.no_headers = true;
     assert_int_equal(show_answered(f, ANSWER_WELL, "ok", jobs_run), 0);
     assert_string_equal(f->out, "cockatoo,running,18,2,2,1000,61234,1.32,0.25,1 0.5 0.25,1.38,"
-                                ",,,,,,,,,1.0e-07,3.0e-06,1,,root,0,\n");
+                                ",,,,,,,,,1.0e-07,3.0e-06,1,,root,0,,,,\n");
     f->ctl.words = job_word;
     f->ctl.word_count = 1;
     assert_int_equal(show_answered(f, ANSWER_WELL, "ok", shards_run), 0);

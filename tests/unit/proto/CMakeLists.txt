@@ -4,7 +4,7 @@ seqsync_static(test_frame_fixture SOURCES test_frame_fixture.c LINK seqsync_prot
 foreach(test batch arena bulk_header status view)
     seqsync_test(test_${test} LABEL unit SOURCES test_${test}.c LINK seqsync_proto)
 endforeach()
-foreach(test frame_scan frame_worker frame_peer frame_admin)
+foreach(test frame_scan frame_worker frame_peer frame_admin frame_report)
     seqsync_test(test_${test} LABEL unit SOURCES test_${test}.c LINK test_frame_fixture)
 endforeach()
 seqsync_test(test_text_file LABEL unit SOURCES test_text_file.c LINK seqsync_text_file)

@@ -13,6 +13,7 @@ so the rest of the script runs once, as it does without the variable (the *plain
     outputs/    gives the owner the results of its turn
     backward/   joins the turns to the script's backward pass, and to DDP, FSDP2 and ZeRO
     memory/     says what holds the memory, for an out-of-memory error and for `explain`
+    reporting/  tells the daemon of the script's progress, for `seqctl`
 
 `seqsync/integrations/turns` hands the script's models to this folder. It lies outside, because
 Python loads it at its start, also in launchers that never import PyTorch.

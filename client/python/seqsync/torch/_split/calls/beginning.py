@@ -154,7 +154,8 @@ def _agree(
     fit, cost = Fit(math.inf, False), Cost()
     if limits:
         samples = samples_in(inputs)
-        fit = fitting.fit(model, module, sizes_of(inputs, len(arguments.data)), samples, bool(step))
+        model.input_sizes = sizes_of(inputs, len(arguments.data))
+        fit = fitting.fit(model, module, model.input_sizes, samples, bool(step))
         cost = cost_of_turn(limits.transformer, fit.tokens, samples, size)
 
     rows = model.meet(

@@ -28,6 +28,7 @@ from seqsync.torch._split.calls.routes import route
 from seqsync.torch._split.calls.watched import MARK, WatchedModel
 from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import Phase
+from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.turns import holding
 
 
@@ -129,6 +130,7 @@ def _run_ddp(model: WatchedModel | None, call: Wrapping) -> Wrapping:
 
 def enter_call(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps the call of a module, with its hooks."""
+    training.calls += 1
     if _is_decided(module) and not _is_split_recomputation(module):
         return (yield args, kwargs)
     method = yield from wrap.wrapped_method()
@@ -137,6 +139,7 @@ def enter_call(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
 
 def enter_forward(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps `forward`, which a script may call directly."""
+    training.calls += 1
     if _is_decided(module) or phases.of_thread(Phase.AS_SCRIPT):
         return (yield args, kwargs)
     method = yield from wrap.wrapped_method()

@@ -142,7 +142,7 @@ class _Offers:
     ) -> OfferResult | None:
         """Returns None once all ranks have come, or else the reason to withdraw."""
         store = _store()
-        start = time.monotonic()
+        start = _waits.running_time()
         peers = itertools.cycle(rank for rank in ranks if rank != dist.get_rank())
         progress = self._progress()
         timeouts = 0 if site is None else self._timeouts.count(site)
@@ -154,7 +154,8 @@ class _Offers:
                 return OfferResult(f"rank {rank} has gone on without it")
             if other and _must_give_way(own, _Open(*other)):
                 return OfferResult(f"rank {rank} makes another call")
-            waited = time.monotonic() - start
+            _waits.note_wait()
+            waited = _waits.running_time() - start
             if waited > seconds and site is not None:
                 self._timeouts.append(site)
             if waited > seconds or timeouts >= (_TIMEOUTS_MAX if site in sites else 1):

@@ -32,9 +32,12 @@ from seqsync.torch._split.backward.local_gradients import LocalGradients, warn_o
 from seqsync.torch._split.backward.reducers import Reducer
 from seqsync.torch._split.calls import offers, restarts
 from seqsync.torch._split.calls.obstacles import ShownObstacles
+from seqsync.torch._split.reporting import sending
+from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.short.awaiting import AwaitingCalls
 from seqsync.torch._split.short.limits import Limits
 from seqsync.torch._split.short.planner import Planner, TurnPlan
+from seqsync.torch._split.short.tokens import Sizes
 from seqsync.torch._split.turns import failures, holding, threads
 from seqsync.torch._split.turns.hold_times import HoldTimes
 from seqsync.torch._split.turns.operands import Arithmetic
@@ -113,6 +116,7 @@ class WatchedModel:
         self.reducer = Reducer()
         self.adapter: TurnAdapter | None = None
         self.line = ""  # of the latest call in the script
+        self.input_sizes: Sizes = {}  # of the latest call for which the ranks have met
         self.script_thread: int | None = None  # which trains it; see phases.py
         self.is_found = False  # only a call has shown it, and no wrapper; see finding.py
         self.is_recomputed = False  # a backward pass of the script has called it
@@ -200,7 +204,7 @@ class WatchedModel:
         """Parallelizes the model, before its first call that takes turns. Collective."""
         offers.note_start()
         options = self.run.start()
-        _run_job.start(type(self.module).__name__)
+        run_session = _run_job.start(type(self.module).__name__)
         (adapter,) = adapters_for([self.module], self.run.size(), keeps_weights=True, **options)
         self.reducer.check_ranks(adapter.context.runtime.everyone.size)
         adapter.is_watched = True
@@ -212,6 +216,7 @@ class WatchedModel:
         self.runtime.begin_attempt = restarts.begin_attempt
         self.holds = HoldTimes(self.runtime.device)
         holding.install()
+        sending.start(run_session, self.runtime.group.size, self.runtime.device)
 
     def begin_call(self) -> None:
         """Prepares for the meeting of a call. It is collective the first time.
@@ -244,12 +249,17 @@ class WatchedModel:
         self.planned_calls += 1
         self.has_trained |= torch.is_grad_enabled() and is_trainable(module)
         self.adapter.record.add_batches(len(plan.owners), len(plan.whole))
+        if torch.is_grad_enabled():
+            tokens = self.limits(module, True).known_tokens(self.input_sizes)
+            training.add_batch(module, tokens, self.runtime.group.rank in plan.owners)
         name = "single layers" if module in self.layers else type(module).__name__
         self.run.note_split(name, self.runtime.group.size)
 
     def warn_of_whole(self, reason: str) -> None:
         """Warns once for each cause. Details, such as the rank that was missing, follow a colon."""
         self.whole_calls += 1
+        if torch.is_grad_enabled():
+            training.add_batch(self.module, 0, is_split=False)
         self.run.note_whole(reason)
         cause, _, _ = reason.partition(": ")
         warn(f"a call saves no memory: {reason}", key=cause, scope=self)

@@ -7,6 +7,7 @@ A resumed run begins again without any share, and so needs no more memory than t
 from __future__ import annotations
 
 import itertools
+import math
 from typing import NamedTuple
 
 import torch
@@ -92,6 +93,15 @@ class Limits:
     def predict(self, sizes: Sizes) -> float:
         """Returns the most tokens that a call with inputs of these `sizes` may have."""
         return self._counts.predict(sizes)
+
+    def known_tokens(self, sizes: Sizes) -> int:
+        """Returns `predict` if turns or unambiguous shapes support it, and otherwise 0."""
+        if self.has_turns:
+            tokens = self.predict(sizes)
+            return round(tokens) if math.isfinite(tokens) else 0
+        tensors = [size for size in sizes.values() if size.rows]
+        rows = max((size.rows for size in tensors), default=0)
+        return rows if all(size.most_tokens <= rows for size in tensors) else 0
 
     def fit(self, sizes: Sizes, samples: int, position: int, can_defer: bool) -> Fit:
         """Decides whether a call fits whole, if necessary with its logits in blocks."""

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 
 import torch
 
+from seqsync import _waits
 from seqsync.errors import Error
 from seqsync.torch._internals import compat
 from seqsync.torch._split.state.large.answers import OwnEntries, Question, encoded
@@ -47,10 +48,11 @@ class EntryChannel:
     def ask(self, question: Question) -> bytes:
         """Returns the owner's encoded answer, which is empty if its pass has failed."""
         key = self._key_of(question)
-        start = time.monotonic()
+        start = _waits.running_time()
         has_asked = False
         while not self._store.check([key]):
-            waited = time.monotonic() - start
+            _waits.note_wait()
+            waited = _waits.running_time() - start
             if waited > self._timeout:
                 raise Error(f"the owner of a turn has not sent {question.path} in {waited:.0f} s")
             if has_asked and self._store.check([f"{self._prefix}/failed"]):
