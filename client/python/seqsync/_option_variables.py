@@ -11,6 +11,7 @@ from typing import Any
 
 from seqsync.errors import Error, warn
 
+DAEMON_SUMS = "SEQSYNC_DAEMON_SUMS"
 KEEP_ATTENTION = "SEQSYNC_KEEP_ATTENTION"
 TILE_TOKENS = "SEQSYNC_TILE_TOKENS"
 SKIP_PADDING = "SEQSYNC_SKIP_PADDING"
@@ -22,7 +23,7 @@ SPLIT_PREDICTIONS = "SEQSYNC_SPLIT_PREDICTIONS"  # `parallelize(trainer)` reads 
 def values() -> dict[str, str]:
     """Returns the variables that all ranks must share, with "" for one that is not set."""
     names = KEEP_ATTENTION, TILE_TOKENS, SKIP_PADDING, SPLIT_ABOVE, SPLIT_CALLS, SPLIT_PREDICTIONS
-    return {name: os.environ.get(name, "").strip() for name in names}
+    return {name: os.environ.get(name, "").strip() for name in (*names, DAEMON_SUMS)}
 
 
 def memory_options() -> dict[str, Any]:
@@ -69,6 +70,14 @@ def skips_padding() -> bool | None:
     if text not in ("", "0", "1"):
         raise Error(f"{SKIP_PADDING} is {text!r}; set it to 1 or 0, or unset it", "CONFIG")
     return text == "1" if text else None
+
+
+def daemon_sums() -> bool:
+    """Returns False if the user wants Gloo to sum DDP's gradients under SEQSYNC_SPLIT."""
+    text = values()[DAEMON_SUMS]
+    if text not in ("", "0", "1"):
+        raise Error(f"{DAEMON_SUMS} is {text!r}; set it to 1 or 0, or unset it", "CONFIG")
+    return text != "0"
 
 
 def warn_of_unused_threshold() -> None:

@@ -763,6 +763,16 @@ def ddp_arming(reducer_class: type, is_taken_over: Callable[[object], bool]) -> 
     reducer_class.prepare_for_backward = prepare_for_backward  # type: ignore[attr-defined]
 
 
+def ddp_builtin_hooks(notice: Callable[[object], None]) -> None:
+    """Calls `notice(reducer)` before it gets a hook in C++, which keeps the reducer's group."""
+
+    def register(original: Function, reducer: object, *args: Any, **kwargs: Any) -> None:
+        notice(reducer)
+        original(reducer, *args, **kwargs)
+
+    framework_methods(sys.modules["torch.distributed"], {"_register_builtin_comm_hook": register})
+
+
 def framework_methods(cls: type | ModuleType, wrappers: Mapping[str, Function]) -> None:
     """Wraps methods of DDP, FSDP2, accelerate and the like, since the script has no line for that.
 

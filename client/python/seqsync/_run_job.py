@@ -57,6 +57,11 @@ def start(owner: str) -> Session:
     return _run.session
 
 
+def usable_session() -> Session | None:
+    """Returns the run's session, unless it has none or a daemon is restarting."""
+    return _run.session if _run and gate.is_open() else None
+
+
 def _is_asked_to_pause(session: Session, is_paused: bool = False) -> bool:
     is_asked = ctypes.c_int32()
     session.call("pause_poll", session, is_paused, ctypes.byref(is_asked))

@@ -37,7 +37,9 @@ def cases(wrapper, *functions):
 def test_the_usual_loops(launch):
     usual = loops.zero_grad_and_accumulation, loops.gather_in_some_steps, states.attributes
     lines, runs = launch(compare, 2, cases("DDP", loops.denoising, *usual))[0]
-    assert lines[0] == "seqsync: SEQSYNC_SPLIT=2 splits Net over groups of 2 ranks"
+    assert lines[0] == (
+        "seqsync: SEQSYNC_SPLIT=2 splits Net over groups of 2 ranks; the daemon sums the gradients"
+    )
     assert "repeats 1 of 2 forward passes of Net, which adds 12% to 17%" in lines[1]
     assert "since a collective at " in lines[1] and "support.py:" in lines[1]
     # A relay repeats only one pass, at first. So does each step of a replay, which outlasts its

@@ -45,7 +45,7 @@ def test_only_long_batches_get_a_turn(launch):
     assert with_prompt["steps"] == [[-200, -200, -150], [20], [-200, -200]]
     assert mixed["batches"] == (5, 5)
     assert "of the 10 batches of this group so far, 50% were split" in mixed["explanation"]
-    assert any(x.endswith("runs batches of up to 160 tokens whole") for x in results[0][0])
+    assert any("runs batches of up to 160 tokens whole" in x for x in results[0][0])
 
 
 @thorough

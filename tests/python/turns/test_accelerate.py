@@ -239,7 +239,7 @@ def drawn_setups(seed, count, wrappers):
 def test_drawn_scripts(launch, workers, size):
     setups = drawn_setups(10 * workers + size, 5 if workers == 2 else 3, WRAPPERS)
     line, *_ = launch(_compare, size, setups, workers=workers)[0]
-    assert line.endswith(f"Denoiser over groups of {size} ranks")
+    assert f"Denoiser over groups of {size} ranks; " in line
 
 
 @pytest.mark.thorough

@@ -80,7 +80,7 @@ def with_trainer(folder):
 def test_trainer(launch, tmp_path):
     importlib.import_module("transformers.trainer")
     (line,) = launch(compare, with_trainer, tmp_path)[0]
-    assert line.endswith("splits LlamaForCausalLM over groups of 2 ranks")
+    assert line.endswith("LlamaForCausalLM over groups of 2 ranks; the daemon sums the gradients")
 
 
 def with_dynamic_rope(folder):

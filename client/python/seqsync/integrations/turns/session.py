@@ -32,6 +32,7 @@ class SplitRun:
         self.has_started = False
         self.has_full_graphs = False
         self._reported: set[str] = set()
+        self._split_names: set[str] = set()
         self._is_explained = False  # the log says what is split, or why nothing is
         self._why_whole: str | None = None  # the first training call that was not split
         self._accelerator: weakref.ref[Any] | None = None  # that has prepared a model last
@@ -81,9 +82,12 @@ class SplitRun:
 
     def note_split(self, names: str, size: int) -> None:
         self._is_explained = True
+        if names in self._split_names:
+            return
+        self._split_names.add(names)
         threshold = self.threshold()
         limit = f", and runs batches of up to {threshold} tokens whole" if threshold else ""
-        self.report(f"splits {names} over groups of {size} ranks{limit}")
+        self.report(f"splits {names} over groups of {size} ranks{limit}{_who_sums()}")
 
     def note_whole(self, reason: str) -> None:
         self._why_whole = self._why_whole or reason
@@ -121,6 +125,16 @@ class SplitRun:
         self._is_explained = True
         self.report("is ignored, since the script calls parallelize")
         _option_variables.warn_if_overruled()
+
+
+def _who_sums() -> str:
+    """Returns the end of the first log line, which is empty if no model is trained."""
+    from seqsync.torch._split.calls import watched
+
+    trained = [x for x in watched.models() if x.has_trained or x.reducer.must_be_called]
+    names = sorted({model.reducer.who_sums() for model in trained})
+    verb = "sums" if len(names) == 1 else "sum"
+    return f"; {' and '.join(names)} {verb} the gradients" if names else ""
 
 
 def _distributed() -> Any:

@@ -30,12 +30,13 @@ class Wrappers:
 
     def install(self) -> None:
         """Patches each framework once it is imported."""
+        ddp = {"__init__": self.ddp, "__setstate__": self.ddp_copy}
         fsdp = "FSDPState", {"init": self.fully_shard}
         accelerate = dict.fromkeys(("prepare", "prepare_model"), self.accelerate)
         fabric = "Fabric", dict.fromkeys(("setup", "setup_module"), self.fabric)
         lightning = "LightningModule", {"log": self.lightning_log}
         patches: dict[str, tuple[str, dict[str, Any]]] = {
-            "torch.nn.parallel.distributed": ("DistributedDataParallel", {"__init__": self.ddp}),
+            "torch.nn.parallel.distributed": ("DistributedDataParallel", ddp),
             "torch.distributed.fsdp._fully_shard._fsdp_state": fsdp,
             "torch.distributed._composable.fsdp._fsdp_state": fsdp,  # before PyTorch 2.6
             "torch.distributed.fsdp.fully_sharded_data_parallel": (
@@ -87,7 +88,18 @@ class Wrappers:
 
     def ddp(self, original: Method, ddp: Any, *args: Any, **kwargs: Any) -> None:
         original(ddp, *args, **kwargs)
+        if not self._session.is_off():
+            from seqsync.torch._split.backward import ddp_group
+
+            ddp_group.attach(ddp, self._session)
         self._watch(ddp)
+
+    def ddp_copy(self, original: Method, ddp: Any, state: object) -> None:
+        original(ddp, state)
+        if not self._session.is_off():
+            from seqsync.torch._split.backward import reducers
+
+            reducers.ddp_copies.add(ddp)
 
     def replicate(
         self, original: Method, state: object, module: Any, *args: Any, **kwargs: Any

@@ -796,6 +796,30 @@ def communication_hooks(ddp: Any) -> list[Any]:
     return [hook for hook, _state in ddp._comm_hooks]
 
 
+def has_communication_hook(ddp: Any) -> bool:
+    """Returns whether the script has given `ddp` a hook, in Python or built into PyTorch."""
+    return bool(ddp._comm_hooks or ddp._get_ddp_logging_data().get("comm_hook"))
+
+
+def set_group_of_reducer(reducer: Any, group: Any) -> None:
+    """Has DDP's `reducer` run its collectives in `group`."""
+    reducer._update_process_group(group)
+
+
+def work_of(future: torch.futures.Future[list[Tensor]]) -> Any:
+    """Returns a handle of a collective for C++. PyTorch 2.4 would drop one written in Python."""
+    return torch._C._distributed_c10d._create_work_from_future(future)
+
+
+def has_gloo_for_cpu(group: Any) -> bool:
+    """Returns whether `group` gives tensors in host memory straight to Gloo."""
+    try:
+        backend = group._get_backend(torch.device("cpu"))
+    except (AttributeError, RuntimeError):
+        return False
+    return type(backend) is torch.distributed.ProcessGroupGloo
+
+
 def experimental_option_of_ddp(ddp: Any) -> str | None:
     """Names an option with which DDP averages in hooks of its own, or steps the optimizer."""
     if getattr(ddp, "_use_python_reducer", False):
@@ -856,6 +880,12 @@ def collectives_begun(beyond: range | None = None) -> dict[str, int]:
 def reduced_parameters(ddp: Any) -> list[Tensor]:
     """Those that were trainable when `ddp` was built. It briefly allocates their size."""
     with private_names.DDP.reading():
+        if any(getattr(module, "sparse", None) is True for module in ddp.module.modules()):
+            # The reducer fails to list a sparse bucket.
+            weights, are_sparse = ddp._build_params_for_reducer()
+            size = ddp._get_ddp_logging_data()["total_parameter_size_bytes"]
+            if any(are_sparse) and size == sum(p.nbytes for p in weights):
+                return list(weights)
         buckets = ddp.reducer._get_zeros_like_grad_buckets()
     return [p for bucket in buckets for p in bucket.parameters()]
 

@@ -259,9 +259,10 @@ TURNS = Feature(
         "torch.nn.Module()": "_modules _non_persistent_buffers_set",
         "torch.nn.parallel.DistributedDataParallel": """
             _active_ddp_module _build_debug_param_to_name_mapping _build_params_for_reducer
-            _ddp_init_helper _post_forward""",
-        "torch.distributed": "_register_comm_hook",
-        "torch.distributed.Reducer": "_remove_autograd_hooks",
+            _ddp_init_helper _get_ddp_logging_data _post_forward""",
+        "torch._C._distributed_c10d": "_create_work_from_future",
+        "torch.distributed": "_register_builtin_comm_hook _register_comm_hook",
+        "torch.distributed.Reducer": "_remove_autograd_hooks _update_process_group",
         "torch.overrides": "_get_current_function_mode_stack _pop_mode _push_mode",
         "torch.utils._python_dispatch": "_get_current_dispatch_mode_stack _pop_mode _push_mode",
     },

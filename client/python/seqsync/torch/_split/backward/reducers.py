@@ -24,9 +24,10 @@ from seqsync import _patches
 from seqsync._patches import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
+from seqsync.torch._models.module_tree import is_trainable
 from seqsync.torch._models.turns import wrappers
 from seqsync.torch._split import phases
-from seqsync.torch._split.backward import zero_partition
+from seqsync.torch._split.backward import ddp_group, zero_partition
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
 from seqsync.torch._split.backward.gradients import Outputs, leaves_of, nodes_of, stamps_of
 from seqsync.torch._split.turns import holding
@@ -40,6 +41,9 @@ _LINEAR_HOOKS = (
     powerSGD_hook.batched_powerSGD_hook,
     powerSGD_hook.powerSGD_hook,
 )
+
+# A model is not watched through such a wrapper, which would average only the first of its turns.
+ddp_copies: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
 
 class Reducer:
@@ -64,6 +68,9 @@ class Reducer:
 
     def why_not_here(self) -> str | None:
         """Likewise, for a call at this point of the script."""
+        ddp = None if self.must_be_called else compat.running_ddp()
+        if ddp is not None and ddp in ddp_copies and torch.is_grad_enabled() and is_trainable(ddp):
+            return "its DDP was copied or unpickled; copy the module inside, and wrap that in DDP"
         return None
 
     def obstacle(self, has_tiles: bool) -> str | None:
@@ -86,6 +93,10 @@ class Reducer:
 
     def check_ranks(self, world_size: int) -> None:
         """Raises unless the wrapper averages over all ranks."""
+
+    def who_sums(self) -> str:
+        """Names that which sums the gradients over the ranks, for the log."""
+        return ddp_group.SCRIPTS_GROUP
 
     def unknown_hook(self) -> str | None:
         """Names a hook that takes part in the average, and may need each rank's own gradients."""
@@ -141,6 +152,10 @@ class DdpReducer(Reducer):
         self._stamps: list[tuple[int, int]] = []
         self._order: dict[int, int] = {}  # in which the weights get their gradients, by id
 
+    def who_sums(self) -> str:
+        ddp = self._ddp()
+        return ddp_group.who_sums(ddp) if ddp else super().who_sums()
+
     def unknown_hook(self) -> str | None:
         ddp = self._ddp()
         for hook in compat.communication_hooks(ddp) if ddp else ():
@@ -168,6 +183,7 @@ class DdpReducer(Reducer):
         # many gradients while it averages. The dynamic one has the same results.
         if ddp.static_graph:
             compat.make_ddp_dynamic(ddp)
+            ddp_group.renew(ddp)
 
         def end_forward(original: Callable[[object], object], output: object) -> object:
             if self._is_arming:  # the backward pass runs inside the call of DDP

@@ -1,0 +1,106 @@
+"""Gives DDP's reducer a process group that passes its buckets in host memory on to the daemon.
+
+Only the reducer has that group, and `ddp.process_group` stays the script's. A communication hook
+would do as well, but DDP takes only one, which belongs to the script.
+
+The group is set where DDP is built, and is used once a model has begun to take turns. Both are
+collective. So the ranks agree on who sums, however each has run its call, and also under `Join`.
+"""
+
+# The methods of the base class have overloads that the reducer does not call.
+# mypy: disable-error-code="override"
+
+from __future__ import annotations
+
+import functools
+import weakref
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+from torch import Tensor
+
+from seqsync import _option_variables, _patches
+from seqsync.torch._internals import compat
+from seqsync.torch._split.backward import daemon_sum, sum_queue
+
+if TYPE_CHECKING:
+    from seqsync.torch._split.calls.watched import VariableState
+
+SCRIPTS_GROUP = "the script's process group"
+
+
+class _ReducerGroup(dist.ProcessGroup):
+    """Has the collectives that DDP's reducer calls, and leaves all but dense sums to Gloo."""
+
+    def __init__(self, ddp: Any, run: VariableState) -> None:
+        self.gloo = ddp.process_group
+        super().__init__(self.gloo.rank(), self.gloo.size())  # type: ignore[call-arg]
+        self._ddp = weakref.ref(ddp)
+        self._run = run
+        self._queue = sum_queue.of_group(self.gloo, run.report)
+
+    def allreduce(self, tensors: list[Tensor], opts: Any) -> Any:
+        (bucket,) = tensors
+        # The first sum waits for the end of its pass, and a static graph for the sum before that.
+        is_static = getattr(self._ddp(), "static_graph", False)
+        is_sum = opts.reduceOp == dist.ReduceOp.SUM
+        if self._run.has_started and is_sum and daemon_sum.can_take(bucket) and not is_static:
+            return compat.work_of(self._queue.submit(bucket, self.gloo))
+        return self.gloo.allreduce(tensors, opts)
+
+    def broadcast(self, tensors: list[Tensor], opts: Any) -> Any:
+        return self.gloo.broadcast(tensors, opts)
+
+    def getBackendName(self) -> str:
+        return str(self.gloo.name())
+
+
+# By DDP. A reducer would keep only the C++ part of its group alive.
+_groups: weakref.WeakKeyDictionary[Any, _ReducerGroup] = weakref.WeakKeyDictionary()
+
+
+def attach(ddp: Any, run: VariableState) -> None:
+    """Has the daemon sum the gradients of a new `ddp`, if the default group would use Gloo."""
+    if not _option_variables.daemon_sums() or compat.experimental_option_of_ddp(ddp):
+        return
+    if ddp.process_group is dist.group.WORLD and dist.get_world_size() > 1 and _uses_gloo(ddp):
+        _install()
+        _groups[ddp] = _ReducerGroup(ddp, run)
+        renew(ddp)
+
+
+def renew(ddp: Any) -> None:
+    """Gives a new reducer of `ddp` the group of its previous one."""
+    if _is_attached(ddp):
+        compat.set_group_of_reducer(ddp.reducer, _groups[ddp])
+
+
+def who_sums(ddp: Any) -> str:
+    """Names that which sums the gradients of `ddp`, for the log."""
+    if compat.experimental_option_of_ddp(ddp):
+        return SCRIPTS_GROUP
+    if compat.has_communication_hook(ddp):
+        return "the script's communication hook"
+    if _is_attached(ddp):
+        return "the daemon"
+    return "Gloo" if _uses_gloo(ddp) else SCRIPTS_GROUP
+
+
+def _is_attached(ddp: Any) -> bool:
+    return ddp in _groups and _groups[ddp].gloo is ddp.process_group
+
+
+def _uses_gloo(ddp: Any) -> bool:
+    return ddp.device_type == "cpu" and compat.has_gloo_for_cpu(ddp.process_group)
+
+
+@functools.cache
+def _install() -> None:
+    _patches.ddp_builtin_hooks(_detach)
+
+
+def _detach(reducer: object) -> None:
+    for ddp in list(_groups):
+        if ddp.reducer is reducer:
+            compat.set_group_of_reducer(reducer, ddp.process_group)
+            del _groups[ddp]

@@ -1,0 +1,245 @@
+"""The daemon sums DDP's gradients in host memory, and Gloo does where the daemon cannot."""
+
+import copy
+import os
+import pickle
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from _models.test_scripts import gloo
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.nn.parallel import DistributedDataParallel
+from turns.support import launch as launch
+from turns.support import set_variable
+
+import seqsync
+from _split import loops
+from _split.support import WIDTH, Net, assert_same, error, expecting, run
+from seqsync import _run_job
+
+pytestmark = pytest.mark.slow
+
+thorough = pytest.mark.thorough
+NET_BYTES = 4 * 10 * (WIDTH + 1) * WIDTH  # of the gradients of a `Net`
+
+
+def compare_sums(cases):
+    """Compares each loop with its plain run. Returns the log, and the bytes summed in each loop."""
+    cases = [case if isinstance(case, tuple) else (case, "DDP") for case in cases]
+    expected = [run(*case) for case in cases]
+    lines = set_variable(2)
+    summed = []
+    for case, plain in zip(cases, expected, strict=True):
+        before = _run_job.summed_bytes
+        assert_same(run(*case), plain, *case, 2)
+        summed.append(_run_job.summed_bytes - before)
+    return lines, summed
+
+
+def check_sums(launch, steps_by_case, workers=2):
+    """Checks in how many steps of each loop the daemon has summed a `Net`, and returns the log."""
+    results = launch(compare_sums, list(steps_by_case), workers=workers)
+    for _, summed in results:
+        assert [count / NET_BYTES for count in summed] == list(steps_by_case.values())
+    return results[0][0]
+
+
+def train(job, model, steps=3):
+    job.train(model, lambda x, _: error(model(x), x), steps=steps)
+
+
+def usual(job):
+    model = job.wrap()
+    train(job, model)
+    assert getattr(model, "process_group", dist.group.WORLD) is dist.group.WORLD
+
+
+def views_of_small_buckets(job):
+    train(job, job.wrap(gradient_as_bucket_view=True, bucket_cap_mb=0.002))
+
+
+def finding_unused(job):
+    train(job, job.wrap(find_unused_parameters=True, bucket_cap_mb=0.002))
+
+
+def static_graph(job):
+    train(job, job.wrap(static_graph=True))
+
+
+def accumulation(job):
+    model = job.wrap()
+    for _ in range(2):
+        with model.no_sync():
+            job.backward(model(job.batch()).square().mean(), model)
+        train(job, model, steps=1)
+
+
+def two_models(job):
+    first, second = job.wrap(), job.wrap()
+    job.train(first, lambda x, _: error(second(first(x)), x), others=[second])
+
+
+class WithSparseTable(Net):
+    def __init__(self):
+        super().__init__()
+        self.table = nn.Embedding(8, WIDTH, sparse=True)
+
+    def forward(self, x):
+        return super().forward(x + self.table(x.argmax(-1) % 8))
+
+
+def sparse_table(job):
+    train(job, job.wrap(WithSparseTable))
+
+
+def late_hook(job):
+    model = job.wrap()
+    train(job, model, steps=1)
+    model.register_comm_hook(None, default_hooks.allreduce_hook)
+    train(job, model)
+
+
+@expecting(tolerance=2e-3)  # the hook rounds each rank's gradients to float16
+def late_builtin_hook(job):
+    model = job.wrap()
+    train(job, model, steps=1)
+    model._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS)
+    train(job, model)
+
+
+def own_group(job):
+    train(job, job.wrap(process_group=dist.new_group()))
+
+
+@expecting(whole=True, warning="its DDP was copied or unpickled")
+def copies(job):
+    model = job.wrap()
+    train(job, model, steps=1)
+    data = pickle.dumps(model)
+    assert b"seqsync" not in data
+    for other in pickle.loads(data), copy.deepcopy(model):
+        other(job.batch()).square().mean().backward()
+        job.log.append(other.module.last.weight.grad.norm().item())
+    train(job, model, steps=1)
+
+
+@pytest.mark.oldest
+def test_the_daemon_sums_unless_the_script_has_its_own_way(launch):
+    cases = {views_of_small_buckets: 3, late_hook: 1, late_builtin_hook: 1, own_group: 0}
+    (line,) = check_sums(launch, cases)
+    assert line.endswith("; the daemon sums the gradients")
+
+
+@thorough
+@pytest.mark.oldest
+@pytest.mark.parametrize("workers", [2, 4])
+def test_options_of_ddp(launch, workers):
+    cases = {finding_unused: 3, static_graph: 3, accumulation: 2, two_models: 6, copies: 2}
+    cases |= {usual: 3, (usual, "replicate"): 3, loops.joining: 3, sparse_table: 3}
+    check_sums(launch, cases, workers)
+
+
+@expecting(whole=True)
+def long_on_one_rank(job):
+    model = job.wrap(bucket_cap_mb=0.002)
+    for long_rank in 0, None, 3, None:
+        x = job.batch(200 if job.rank == long_rank else 40)
+        job.backward(error(model(x), x), model)
+        job.step(model)
+
+
+@thorough
+def test_short_steps_beside_a_group_with_turns(launch, monkeypatch):
+    monkeypatch.setenv("SEQSYNC_SPLIT_ABOVE", "100")
+    check_sums(launch, {long_on_one_rank: 4}, workers=4)
+
+
+@thorough
+def test_the_variable_keeps_gloo(launch, monkeypatch):
+    monkeypatch.setenv("SEQSYNC_DAEMON_SUMS", "0")
+    (line,) = check_sums(launch, {usual: 0})
+    assert line.endswith("; Gloo sums the gradients")
+
+
+@thorough
+@pytest.mark.parametrize("values", [("0", "1"), ("gloo", "gloo")])
+def test_unequal_or_wrong_values(launch, values):
+    def main():
+        os.environ["SEQSYNC_DAEMON_SUMS"] = values[dist.get_rank()]
+        set_variable(2)
+        with pytest.raises(seqsync.Error, match="SEQSYNC_DAEMON_SUMS"):
+            run(usual, "DDP")
+
+    launch(main)
+
+
+@thorough
+def test_a_small_quota_is_left_to_the_turns(launch, monkeypatch):
+    monkeypatch.setenv("SEQSYNC_ARENA_LIMIT", "24M")  # in which one of the ranks finds room
+    _, line = check_sums(launch, {usual: 0})
+    assert "has Gloo sum the gradients from now on" in line
+
+
+class Product(nn.Module):
+    """Has its input as its gradient, in a bucket of several chunks."""
+
+    def __init__(self, dtype):
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(2_500_003, dtype=dtype))
+
+    def forward(self, x):
+        return (self.weight * x).sum()
+
+
+def summed_share(dtype):
+    """Checks an average that every type holds exactly. Returns the daemon's share of it."""
+    model = DistributedDataParallel(Product(dtype))
+    weight = model.module.weight
+    shape = dist.get_world_size(), len(weight)
+    inputs = torch.randint(32, shape, generator=torch.Generator().manual_seed(0)).to(dtype)
+    inputs[0, :2] = torch.tensor([torch.inf, torch.nan])  # for which a loss scaler looks
+    before = _run_job.summed_bytes
+    model.reducer.prepare_for_backward([])
+    (weight * inputs[dist.get_rank()]).sum().backward()
+    torch.testing.assert_close(weight.grad, inputs.mean(0), rtol=0, atol=0, equal_nan=True)
+    return (_run_job.summed_bytes - before) / weight.nbytes
+
+
+@thorough
+def test_all_types_between_nodes(ranks, tmp_path):
+    def main():
+        gloo(tmp_path)
+        compare_sums([usual])
+        for dtype in torch.float16, torch.bfloat16, torch.float32, torch.float64:
+            assert summed_share(dtype) == 1
+
+    ranks(main, nodes=2, workers=4)
+
+
+@thorough
+def test_gloo_completes_a_sum_whose_job_fails(launch):
+    def main():
+        lines, _ = compare_sums([usual])
+        session = _run_job.usable_session()
+        call = session.call
+        calls = []
+
+        def call_and_fail(name, *arguments):
+            """Ends the job once rank 0 alone has taken the sum of the third chunk."""
+            call(name, *arguments)
+            calls.append(name)
+            if name == "collective_wait" and calls.count(name) == 3:
+                dist.barrier()
+                if dist.get_rank() == 1:
+                    session.fail(RuntimeError("a fault"))
+                    session.check_usable()
+
+        with mock.patch.object(session, "call", call_and_fail):
+            assert 0.3 < summed_share(torch.float32) < 1
+        assert summed_share(torch.float32) == 0
+        return lines
+
+    assert any("has Gloo complete a sum" in line for line in launch(main)[0])
