@@ -16,7 +16,7 @@ def _key(name: bytes) -> int:
     return int(_c.function("report_key")(name))
 
 
-class Report(_c.Report):
+class RankReport(_c.Report):
     """Holds the figures of this rank. Its lists are cut to the size that a report has room for."""
 
     def __init__(self) -> None:

@@ -8,7 +8,7 @@ import functools
 import torch
 
 from seqsync import _patches, _run_job, _session, _waits
-from seqsync._report import Report
+from seqsync._report import RankReport
 from seqsync._session import Session
 from seqsync.torch._internals import compat
 from seqsync.torch._split.reporting.activity import Activity
@@ -53,7 +53,7 @@ class _Reporter:
     def __init__(self, session: Session) -> None:
         self.session = session
         self.activity = Activity()
-        self.report = Report()
+        self.report = RankReport()
 
     def send(self, samples: bool) -> None:
         """Sends the totals, unless that would wait."""
