@@ -66,7 +66,7 @@ def compare(place, launchers, interface, rounds):
             runs[who].append(train(launchers, interface, who))
     ours, theirs = (each[0]["change"] for each in runs.values())
     difference = float((ours - theirs).norm() / theirs.norm())
-    yield exact_row(f"{place}, difference of the weights' change", difference, "relative", 1e-3)
+    yield exact_row(f"{place}, difference of the weights' change", difference, "relative", 1e-4)
     for kind, tokens in LENGTHS.items():
         times = [[statistics.median(x[tokens]["seconds"]) for x in each] for each in runs.values()]
         yield compared(f"{place}, time of a {kind} step", times, "s", 1.0)

@@ -35,7 +35,10 @@ def timed_step(model, optimizer, tokens):
 def main(path, steps, *lengths):
     dist.init_process_group("gloo")
     torch.manual_seed(0)
-    layer = nn.TransformerEncoderLayer(WIDTH, 8, 4 * WIDTH, dropout=0, batch_first=True)
+    # The step in the derivative of ReLU would magnify the rounding of a sum in later gradients.
+    layer = nn.TransformerEncoderLayer(
+        WIDTH, 8, 4 * WIDTH, dropout=0, activation="gelu", batch_first=True
+    )
     model = nn.parallel.DistributedDataParallel(nn.TransformerEncoder(layer, 6))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     first = nn.utils.parameters_to_vector(model.parameters()).detach()

@@ -3,12 +3,14 @@
 import copy
 import os
 import pickle
+import signal
 from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 from _models.test_scripts import gloo
+from launch_support import until
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
@@ -18,7 +20,9 @@ from turns.support import set_variable
 import seqsync
 from _split import loops
 from _split.support import WIDTH, Net, assert_same, error, expecting, run
+from _split.test_restarts import Service
 from seqsync import _run_job
+from seqsync._holds import gate
 
 pytestmark = pytest.mark.slow
 
@@ -243,3 +247,30 @@ def test_gloo_completes_a_sum_whose_job_fails(launch):
         return lines
 
     assert any("has Gloo complete a sum" in line for line in launch(main)[0])
+
+
+@thorough
+@pytest.mark.parametrize("node", [0, 1])
+def test_a_sum_survives_the_crash_of_a_daemon(launch, tmp_path, node):
+    def crash_in_sum(service):
+        session = _run_job.usable_session()
+        call = session.call
+        calls = []
+
+        def call_and_crash(name, *arguments):
+            call(name, *arguments)
+            calls.append(name)
+            if name == "collective_wait" and calls.count(name) == 3 and dist.get_rank() == 0:
+                service.restart(node, signal.SIGKILL)
+
+        with mock.patch.object(session, "call", call_and_crash):
+            assert 0.3 < summed_share(torch.float32) < 1
+
+    def main():
+        with Service(tmp_path) as service:
+            compare_sums([usual])
+            crash_in_sum(service)
+            until(lambda: gate._restarts, "the run to go on")
+            assert summed_share(torch.float32) == 1
+
+    launch(main)
