@@ -80,6 +80,8 @@ def _figures(wrapper):
     assert (run["step"], run["tokens"]) == (3, size * (LONG + SHORT))
     assert (run["run"]["split_batches"], run["run"]["batches"]) == (3 * size, 6 * size)
     assert by_rank("summed_bytes")[job.rank] == _run_job.summed_bytes
+    if wrapper == "DDP":
+        assert run["run"]["summed_bytes"] == 3 * sum(p.nbytes for p in model.parameters())
     assert by_rank("group") == [rank // 2 for rank in range(size)]
     assert by_rank("host") == size * [socket.gethostname()]
     assert sum(by_rank("shard_tokens")) == LONG * size // 2

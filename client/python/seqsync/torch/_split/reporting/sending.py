@@ -14,6 +14,8 @@ from seqsync.torch._internals import compat
 from seqsync.torch._split.reporting.activity import Activity
 from seqsync.torch._split.reporting.training import training
 
+_LOCK_SECONDS = 0.02
+
 _reporter: _Reporter | None = None
 
 
@@ -56,9 +58,10 @@ class _Reporter:
         self.report = RankReport()
 
     def send(self, samples: bool) -> None:
-        """Sends the totals, unless that would wait."""
+        """Sends the totals, if the session is free. Only a second missed step waits briefly."""
         session = self.session
-        if not session.lock.acquire(blocking=False):
+        is_overdue = training.steps == self.report.steps + 2
+        if not session.lock.acquire(timeout=_LOCK_SECONDS if is_overdue else 0):
             return
         try:
             if session.closed:
