@@ -95,10 +95,9 @@ class Limits:
         return self._counts.predict(sizes)
 
     def known_tokens(self, sizes: Sizes) -> int:
-        """Returns `predict` if turns or unambiguous shapes support it, and otherwise 0."""
-        if self.has_turns:
-            tokens = self.predict(sizes)
-            return round(tokens) if math.isfinite(tokens) else 0
+        """Returns a call's tokens as far as turns or unambiguous shapes show them, or else 0."""
+        if self.has_turns and math.isfinite(tokens := self.predict(sizes)):
+            return round(tokens)
         tensors = [size for size in sizes.values() if size.rows]
         rows = max((size.rows for size in tensors), default=0)
         return rows if all(size.most_tokens <= rows for size in tensors) else 0
