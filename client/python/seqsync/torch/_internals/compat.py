@@ -880,13 +880,14 @@ def collectives_begun(beyond: range | None = None) -> dict[str, int]:
 def reduced_parameters(ddp: Any) -> list[Tensor]:
     """Those that were trainable when `ddp` was built. It briefly allocates their size."""
     with private_names.DDP.reading():
-        if any(getattr(module, "sparse", None) is True for module in ddp.module.modules()):
-            # The reducer fails to list a sparse bucket.
+        try:
+            buckets = ddp.reducer._get_zeros_like_grad_buckets()
+        except RuntimeError:  # it cannot list a sparse bucket
             weights, are_sparse = ddp._build_params_for_reducer()
             size = ddp._get_ddp_logging_data()["total_parameter_size_bytes"]
             if any(are_sparse) and size == sum(p.nbytes for p in weights):
                 return list(weights)
-        buckets = ddp.reducer._get_zeros_like_grad_buckets()
+            raise
     return [p for bucket in buckets for p in bucket.parameters()]
 
 

@@ -31,8 +31,6 @@ _TYPES = {
     torch.float64: _c.F64,
 }
 
-_c._SIGNATURES.update(buffer_create="i:plp", buffer_data="p:p", buffer_free="p:p")
-
 
 def can_take(x: Tensor) -> bool:
     """Returns whether `x` is a plain row of floats in host memory."""

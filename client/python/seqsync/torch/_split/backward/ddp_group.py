@@ -39,6 +39,7 @@ class _ReducerGroup(dist.ProcessGroup):
         self._run = run
         self._queue = sum_queue.of_group(self.gloo, run.report)
 
+    @compat.uncompiled
     def allreduce(self, tensors: list[Tensor], opts: Any) -> Any:
         (bucket,) = tensors
         # The first sum waits for the end of its pass, and a static graph for the sum before that.
@@ -48,9 +49,11 @@ class _ReducerGroup(dist.ProcessGroup):
             return compat.work_of(self._queue.submit(bucket, self.gloo))
         return self.gloo.allreduce(tensors, opts)
 
+    @compat.uncompiled
     def broadcast(self, tensors: list[Tensor], opts: Any) -> Any:
         return self.gloo.broadcast(tensors, opts)
 
+    @compat.uncompiled
     def getBackendName(self) -> str:
         return str(self.gloo.name())
 

@@ -80,6 +80,7 @@ class SumQueue:
             self._end_pass()
         return checked
 
+    @compat.uncompiled
     def _end_pass(self) -> None:
         self._first_pass_ended.set()
         self._tasks.put(self._buffer.free)
