@@ -32,7 +32,7 @@ class SplitRun:
         self.has_started = False
         self.has_full_graphs = False
         self._reported: set[str] = set()
-        self._split_names: set[str] = set()
+        self._splits: set[str] = set()  # that the log has, without who sums their gradients
         self._is_explained = False  # the log says what is split, or why nothing is
         self._why_whole: str | None = None  # the first training call that was not split
         self._accelerator: weakref.ref[Any] | None = None  # that has prepared a model last
@@ -82,12 +82,12 @@ class SplitRun:
 
     def note_split(self, names: str, size: int) -> None:
         self._is_explained = True
-        if names in self._split_names:
-            return
-        self._split_names.add(names)
         threshold = self.threshold()
         limit = f", and runs batches of up to {threshold} tokens whole" if threshold else ""
-        self.report(f"splits {names} over groups of {size} ranks{limit}{_who_sums()}")
+        text = f"splits {names} over groups of {size} ranks{limit}"
+        if text not in self._splits:
+            self._splits.add(text)
+            self.report(text + _who_sums())
 
     def note_whole(self, reason: str) -> None:
         self._why_whole = self._why_whole or reason

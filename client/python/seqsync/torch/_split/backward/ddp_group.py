@@ -34,7 +34,7 @@ class _ReducerGroup(dist.ProcessGroup):
 
     def __init__(self, ddp: Any, run: VariableState) -> None:
         self.gloo = ddp.process_group
-        super().__init__(self.gloo.rank(), self.gloo.size())  # type: ignore[call-arg]
+        super().__init__(self.gloo.rank(), self.gloo.size())
         self._ddp = weakref.ref(ddp)
         self._run = run
         self._queue = sum_queue.of_group(self.gloo, run.report)
