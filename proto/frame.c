@@ -7,8 +7,9 @@
 #include <string.h>
 
 #define FRAME_BLOCK_BYTES (512u * 1024u) /* for unpacking; only long messages need more */
-#define FRAME_FIELD_BYTES 256u  /* what unpacking a worker's message may take for each field */
-#define FRAME_ANSWER_FACTOR 24u /* what an answer may take more, for each of its bytes */
+#define FRAME_FIELD_BYTES 256u /* what unpacking a worker's message may take for each field */
+#define FRAME_ANSWER_BYTES (1024u * 1024u) /* for an answer, whose jobs have many unset fields */
+#define FRAME_ANSWER_FACTOR 24u            /* what an answer may take more, for each of its bytes */
 
 struct frame_memory {
     uint8_t *block;
@@ -227,7 +228,7 @@ const char *frame_decode_answer(struct frame_memory *memory, const uint8_t *byte
     const char *why;
 
     if (length <= WIRE_ADMIN_ANSWER_MAX &&
-        !memory_reserve(memory, FRAME_BLOCK_BYTES + FRAME_ANSWER_FACTOR * length)) {
+        !memory_reserve(memory, FRAME_ANSWER_BYTES + FRAME_ANSWER_FACTOR * length)) {
         return "there is no memory to unpack it";
     }
     why = frame_unpack(memory, &plane_answer, bytes, length, &base);
