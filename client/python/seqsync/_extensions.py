@@ -9,6 +9,7 @@ Such functions are wrapped when they are loaded, before the script can keep an a
 from __future__ import annotations
 
 import functools
+import pkgutil
 import sys
 from collections.abc import Callable
 from importlib.machinery import ExtensionFileLoader
@@ -31,12 +32,20 @@ def install(torch: ModuleType) -> None:
     for module in torch, sys.modules["torch.utils.dlpack"]:
         vars(module)["to_dlpack"] = _wrapped(module.to_dlpack)
     _patches.framework_methods(ExtensionFileLoader, {"exec_module": _load})
+    if hasattr(torch.compiler, "substitute_in_graph"):
+        _patches.framework_methods(torch.compiler, {"substitute_in_graph": _substitute})
 
 
 def call(function: Function, /, *args: Any, **kwargs: Any) -> Any:
     if run_on_plain_tensors is None:
         return function(*args, **kwargs)
     return run_on_plain_tensors(function, args, kwargs)
+
+
+def _substitute(substitute: Function, original_fn: Function, **options: Any) -> Any:
+    """Registers a replacement for the native function itself, since Dynamo takes no wrapper."""
+    native = original_fn.args[0] if isinstance(original_fn, _Unbound) else original_fn
+    return substitute(native, **options)
 
 
 def _load(original: Function, loader: object, module: ModuleType) -> None:
@@ -74,4 +83,12 @@ def _wrapped(function: Function) -> Function:
 
 class _Unbound(functools.partial[Any]):
     def __get__(self, instance: object, owner: object = None) -> _Unbound:
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickles it by name, so that a saved model loads without seqsync."""
+        (native,) = self.args
+        return pkgutil.resolve_name, (f"{native.__module__}:{native.__name__}",)
+
+    def __deepcopy__(self, memo: object) -> _Unbound:
         return self

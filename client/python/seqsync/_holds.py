@@ -94,10 +94,10 @@ class Gate:
             seconds = min(_DELAY_SECONDS * (self._delays & -self._delays), self._timeout / 2)
             self._changed.wait_for(lambda: self._passage is _Passage.OPEN, seconds)
         # The daemon may still wait for other runs. The time for its return counts from its end.
-        self._changed.wait_for(lambda: self._is_passable() or self._cause, _DRAIN_SECONDS_MAX)
-        self._wait_until(self._is_passable)
+        self._changed.wait_for(lambda: self.is_passable() or self._cause, _DRAIN_SECONDS_MAX)
+        self._wait_until(self.is_passable)
 
-    def _is_passable(self) -> bool:
+    def is_passable(self) -> bool:
         return self._passage is not _Passage.CLOSED
 
     def leave(self, hold: Hold) -> None:
@@ -124,8 +124,12 @@ class Gate:
         if self._changed.wait_for(is_done, self._timeout):
             return
         cause = self._cause or cause or Error("SHUTDOWN: a daemon is stopping", "SHUTDOWN")
-        text = f"the run has waited {self._timeout:.0f} s for its daemons and ranks after {cause}"
-        raise Error(text, cause.code)
+        raise Error(
+            f"{str(cause).partition('; ')[0]}, and the run has not formed again within "
+            f"{self._timeout:.0f} s. Either a daemon has not come back, which `seqctl nodes` "
+            "shows, or a rank has ended, which the launcher's log shows",
+            cause.code,
+        )
 
     # For the thread that follows the daemons
 

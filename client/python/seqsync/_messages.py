@@ -108,7 +108,10 @@ def with_advice_on_daemon(text: str, code: str, private_log: str | None, survive
     elif survives and code == "SHUTDOWN" and not private_log:
         remedy = "seqsyncd 0.7 and later let turns end first, within [timeouts] drain"
     if survives:
-        remedy += "; a turn cannot go on without its daemon, so resume from your last checkpoint"
+        remedy += (
+            "; a run outlives a daemon only between turns and with all its ranks, so resume from "
+            "your last checkpoint"
+        )
     return f"{cause}; {remedy}" if remedy else text
 
 

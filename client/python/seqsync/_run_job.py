@@ -34,7 +34,7 @@ from seqsync.errors import Error
 
 POLL_SECONDS = 0.2
 _RETRY_SECONDS = 0.02  # between two votes, and at first between two attempts to connect
-_SERVICE_SECONDS = 600.0  # for a shared daemon to come back
+_SERVICE_SECONDS = 120.0  # for a shared daemon to come back; a silent node gets as long
 _PRIVATE_SECONDS = 60.0
 _EXIT_SECONDS = 5.0
 _CANCELLED = "was cancelled with seqctl"

@@ -352,8 +352,9 @@ class Session:
             self.commit = None
             if self.on_reconnect:
                 self.on_reconnect()
-            _c.function("session_close")(self._handle)
-            self._handle = ctypes.c_void_p()
+            handle = self._handle
+            self._handle = ctypes.c_void_p()  # first, since another thread may fork at any time
+            _c.function("session_close")(handle)
             self._connect(self._options, is_shared=False)
             self._before_register(self)
             self.register(*self._shapes)

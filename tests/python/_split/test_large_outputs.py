@@ -337,6 +337,9 @@ def read_with_an_extension(folder):
     source = str(folder / "reader.cpp")
     extension = torch.utils.cpp_extension.load("reader", [source], build_directory=str(folder))
 
+    assert b"seqsync" not in pickle.dumps(extension.second)
+    torch.compiler.substitute_in_graph(extension.lists.fill, skip_signature_check=True)
+
     class Loss:
         alias = extension.second
 

@@ -236,7 +236,7 @@ def without_a_new_daemon(folder):
         if job.rank == 0:
             service.stop(1)
         meet()
-        with pytest.raises(seqsync.Error, match="has waited 2 s for its daemons.*shut"):
+        with pytest.raises(seqsync.Error, match="shut.*has not formed again within 2 s"):
             model(job.batch())
 
 

@@ -260,7 +260,6 @@ def serve_ranks(
 ) -> None:
     """Returns once the daemon or torchrun has ended, or no rank of any node needs the daemon."""
     notify = daemon.notify
-    fatal: list[Any]
     fatal, polled = watch_launcher(daemon.settings["launcher"])
     answer(ranks[0], {"ready": True})
 
@@ -269,7 +268,8 @@ def serve_ranks(
     while alive or len(nodes) > 1:
         if signal.sigtimedwait(SIGNALS, 0):
             signalled = time.monotonic()
-        readable, _, _ = select.select([listener, notify, daemon.lifeline, *fatal, *alive], [], [])
+        sources: list[Any] = [listener, notify, daemon.lifeline, *fatal, *alive]
+        readable, _, _ = select.select(sources, [], [])
         for source in readable:
             if source is daemon.lifeline:
                 if not daemon.replace(nodes):

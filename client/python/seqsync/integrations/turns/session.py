@@ -29,6 +29,7 @@ class SplitRun:
     def __init__(self, value: str, on_use: Callable[[], None]) -> None:
         self._value = value
         self._on_use = on_use
+        self.may_split = value.strip() != "1"
         self.has_started = False
         self.has_full_graphs = False
         self._reported: set[str] = set()
@@ -39,7 +40,7 @@ class SplitRun:
         self._modules: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
     def is_off(self) -> bool:
-        if self._value.strip() != "1":
+        if self.may_split:
             return False
         _option_variables.warn_if_set(f"with {VARIABLE}=1, seqsync leaves the script alone")
         return True

@@ -61,7 +61,8 @@ class Wrappers:
         _patches.after_import("torch", self._patch_torch)
 
     def _patch_torch(self, torch: Any) -> None:
-        _extensions.install(torch)
+        if self._session.may_split:
+            _extensions.install(torch)
         _patches.new_modules(self._session.note_module)
         _patches.framework_methods(torch, {"compile": self.compile})
 

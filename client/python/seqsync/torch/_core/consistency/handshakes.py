@@ -31,6 +31,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from seqsync import _session, _waits
+from seqsync._holds import gate
 from seqsync.errors import Error
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat
@@ -202,7 +203,7 @@ class Handshakes(abc.ABC):
     def _answer(self) -> None:
         """Joins a posted handshake, if the script has passed it or has stayed away for too long."""
         text = self._session.ledger.read_post(f"handshake/{self._key}")
-        if text is None:
+        if text is None or not gate.is_passable():
             return
         post = json.loads(text)
         progress = self._progress()
@@ -213,7 +214,8 @@ class Handshakes(abc.ABC):
                 if post["handshake"] == self._count:  # or the script has joined it meanwhile
                     self.serve_in_background()
             except Exception as error:
-                self._session.fail(error)
+                if not (self._session.on_reconnect and self._session.has_lost_daemon()):
+                    self._session.fail(error)
             finally:
                 lock.release()
 

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from seqsync import _c, _run_job
+from seqsync._patches import patched
 from seqsync._session import Session
 from seqsync.errors import Error
 
@@ -93,14 +94,15 @@ class SharedBuffer:
                     _c.function("buffer_free")(self._handle)
                 self._size = 0
 
-    def sum(self, x: Tensor) -> int:
+    def sum(self, x: Tensor, seconds: float) -> int:
         """Sums `x` in place, and returns the number of elements that have their sums. Collective.
 
-        If the job fails, the elements behind those are unchanged.
+        If the job fails, as when a wait lasts `seconds`, the elements behind those are unchanged.
         """
         in_flight: deque[ctypes.c_void_p] = deque()
         begun = done = 0  # in bytes
-        with contextlib.suppress(Error):
+        deadline = seconds, "for a sum of gradients"
+        with contextlib.suppress(Error), patched(self._session.ledger, "deadline", deadline):
             while done < x.nbytes:
                 while begun < x.nbytes and len(in_flight) < _CHUNKS_IN_FLIGHT:
                     in_flight.append(self._begin(x, begun))

@@ -24,6 +24,7 @@ import queue
 import threading
 import weakref
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any, NamedTuple
 
 import torch
@@ -56,6 +57,8 @@ class SumQueue:
         self._rank: int = group.rank()
         self._size: int = group.size()
         self._report = report
+        seconds = max(compat.group_timeouts(), default=dist.default_pg_timeout.total_seconds())
+        self._timeout = timedelta(seconds=seconds)  # the script's, as for a sum of Gloo
         self._gloo: Any = None
         self._buffer = daemon_sum.SharedBuffer(self._size)
         self._has_room: bool | None = None
@@ -113,7 +116,7 @@ class SumQueue:
         # A restarted run may find the old store.
         store = dist.PrefixStore(f"seqsync/sums/{token}", compat.default_store())  # type: ignore[attr-defined]
         self._first_pass_ended.wait(_FIRST_PASS_SECONDS)
-        self._gloo = dist.ProcessGroupGloo(store, self._rank, self._size, dist.default_pg_timeout)
+        self._gloo = dist.ProcessGroupGloo(store, self._rank, self._size, self._timeout)
 
     def _sum(self, bucket: Tensor) -> None:
         counts = self._sum_in_daemon(bucket)
@@ -134,7 +137,7 @@ class SumQueue:
             if not self._are_all_ready(stack, daemon_sum.bytes_for(bucket)):
                 self._buffer.free()
                 return [0]
-            count = self._buffer.sum(bucket)
+            count = self._buffer.sum(bucket, self._timeout.total_seconds())
         counts = self._gather(count)
         if min(counts) < len(bucket):
             self._report("has Gloo complete a sum of gradients, since a daemon has failed in it")
