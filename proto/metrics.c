@@ -139,23 +139,33 @@ static double only_if(bool applies, double value)
     return applies ? value : NAN;
 }
 
-/* As peer_metric(), for a running job. */
-static bool job_metric(const Seqsync__Admin__Job *job, size_t index, struct metric *ret)
+const Seqsync__Admin__Job *metrics_run_of(const Seqsync__Admin__Answer *answer,
+                                          const Seqsync__Admin__Job *job)
 {
-    const bool own = job->part_of[0] == '\0'; /* or else its run has the true progress */
+    const bool is_part = job->part_of[0] != '\0' && strcmp(job->state, "running") == 0;
+
+    for (size_t i = 0; is_part && i < answer->n_jobs; i++) {
+        if (answer->jobs[i]->is_run && strcmp(answer->jobs[i]->name, job->part_of) == 0) {
+            return answer->jobs[i];
+        }
+    }
+    return job;
+}
+
+/* As peer_metric(), for a running job. A part's own steps are turns, so it shows its run's. */
+static bool job_metric(const Seqsync__Admin__Answer *answer, const Seqsync__Admin__Job *job,
+                       size_t index, struct metric *ret)
+{
+    const Seqsync__Admin__Job *run = metrics_run_of(answer, job);
     const struct metric metrics[] = {
         {"job_stalled", "Whether the job has made no progress for far longer than a usual step.",
-         only_if(own, job->stalled)},
-        {"job_suspended", "Whether all ranks of the job are stopped.",
-         only_if(own, job->suspended)},
+         run->stalled},
+        {"job_suspended", "Whether all ranks of the job are stopped.", run->suspended},
         {"job_age_seconds", "Time since this daemon first heard of the job.", job->age_seconds},
         {"job_ranks", "World size.", job->world_size},
-        {"job_step", "Last committed step, or the optimizer steps of a run.",
-         only_if(own, (double)job->step)},
-        {"job_step_seconds", "Duration of the last step.",
-         only_if(own, if_known(job->step_seconds))},
-        {"job_tokens_per_second", "Throughput of the last step.",
-         only_if(own, if_known(job->tokens_per_second))},
+        {"job_step", "Last committed step, or the optimizer steps of a run.", (double)run->step},
+        {"job_step_seconds", "Duration of the last step.", if_known(run->step_seconds)},
+        {"job_tokens_per_second", "Throughput of the last step.", if_known(run->tokens_per_second)},
         {"job_imbalance_ratio", "Longest over mean compute time of the ranks in the last step.",
          if_known(job->imbalance)},
         {"job_loss", "Last reported loss.", job->loss},
@@ -200,12 +210,12 @@ static void write_jobs(FILE *out, const Seqsync__Admin__Answer *answer)
                          1);
         }
     }
-    for (size_t m = 0; job_metric(answer->jobs[0], m, &metric); m++) {
+    for (size_t m = 0; job_metric(answer, answer->jobs[0], m, &metric); m++) {
         write_part(out, &metric, NULL);
         for (size_t i = 0; i < answer->n_jobs; i++) {
             const Seqsync__Admin__Job *job = answer->jobs[i];
             if (strcmp(job->state, "running") == 0 && job_is_first(answer, i) &&
-                job_metric(job, m, &metric)) {
+                job_metric(answer, job, m, &metric)) {
                 write_part(out, &metric, LABELS("job_name", job->name));
             }
         }

@@ -46,4 +46,7 @@ void answer_run(struct driver *driver, const struct job_view *view, Seqsync__Adm
 void answer_shards(struct driver *driver, const char *name, uint32_t uid,
                    Seqsync__Admin__Answer *answer);
 
+/* Gives each running part among the jobs of @answer the verdict of its run. */
+void answer_parts_of_runs(const Seqsync__Admin__Answer *answer);
+
 #endif

@@ -247,6 +247,7 @@ void answer_jobs(struct driver *driver, uint32_t uid, Seqsync__Admin__Answer *an
             add_job(answer, answer_forming(driver, note), uid);
         }
     }
+    answer_parts_of_runs(answer);
     const size_t live = answer->n_jobs;
     for (; next < count; next++) {
         /* A generation that is being replaced is no job that has failed. */

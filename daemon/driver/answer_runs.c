@@ -1,6 +1,7 @@
 /* The figures of a run, for seqctl. */
 #include "daemon/core/engine/engine_api.h"
 #include "daemon/driver/answer.h"
+#include "proto/metrics.h"
 
 #include <sys/param.h>
 
@@ -58,6 +59,20 @@ static void add_ranks(struct driver *driver, const struct run *run, const struct
         to->shard_tokens = run->shards[rank].tokens;
         to->strategy = run->shards[rank].strategy;
         job->ranks[job->n_ranks++] = to;
+    }
+}
+
+void answer_parts_of_runs(const Seqsync__Admin__Answer *answer)
+{
+    for (size_t i = 0; i < answer->n_jobs; i++) {
+        Seqsync__Admin__Job *job = answer->jobs[i];
+        const Seqsync__Admin__Job *run = metrics_run_of(answer, job);
+        job->stalled = run->stalled;
+        job->suspended = run->suspended;
+        if (run->stalled) {
+            job->waits_for = run->waits_for;
+            job->waits_seconds = run->waits_seconds;
+        }
     }
 }
 

@@ -143,14 +143,14 @@ static void status_jobs(struct driver *driver, Seqsync__Admin__Status *status)
     status->runs = answer_take(driver, all.n_jobs * sizeof(void *));
     for (size_t i = 0; i < all.n_jobs; i++) {
         Seqsync__Admin__Job *job = all.jobs[i];
+        status->jobs_running += strcmp(job->state, "running") == 0;
+        status->jobs_forming += strcmp(job->state, "forming") == 0;
         if (job->part_of[0] != '\0') {
-            continue;
+            continue; /* its run has the problem */
         }
         if (job->is_run && strcmp(job->state, "running") == 0 && status->runs != NULL) {
             status->runs[status->n_runs++] = job;
         }
-        status->jobs_running += strcmp(job->state, "running") == 0;
-        status->jobs_forming += strcmp(job->state, "forming") == 0;
         if (strcmp(job->state, "forming") == 0 && job->generation > 0 &&
             job->waits_seconds >= WAITING_SECONDS) {
             status_add_problem(driver, status,

@@ -1,4 +1,4 @@
-/* Connects daemon/core/engine/pause.h to the workers and to the daemon's shutdown. */
+/* Connects the engine's pauses to the workers and to the daemon's shutdown. */
 #include "daemon/core/engine/engine_api.h"
 #include "daemon/driver/driver_private.h"
 

@@ -31,7 +31,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reach a data port of {{ $labels.peer }}"
 
-      # Once for a run under SEQSYNC_SPLIT, and not while it validates or is suspended.
+      # A run under SEQSYNC_SPLIT does not count as stalled while it validates or is suspended.
       - alert: SeqsyncJobStalled
         expr: max by (job, job_name) (seqsync_job_stalled) == 1
         for: 1m

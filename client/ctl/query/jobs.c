@@ -82,7 +82,7 @@ static void reason_cell(struct table *table, const Seqsync__Admin__Job *job)
 {
     char time[32];
 
-    if (job->stalled) {
+    if (job->stalled && job->part_of[0] == '\0') {
         table_cell(table, "stalled for %s: waits for %s",
                    text_duration(time, sizeof(time), job_ns(job->waits_seconds)), job->waits_for);
     } else if (job->part_of[0] != '\0' && job->reason[0] == '\0') {

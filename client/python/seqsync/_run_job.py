@@ -21,7 +21,6 @@ import io
 import json
 import logging
 import os
-import signal
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -37,8 +36,6 @@ _RETRY_SECONDS = 0.02  # between two votes, and at first between two attempts to
 _SERVICE_SECONDS = 120.0  # for a shared daemon to come back; a silent node gets as long
 _PRIVATE_SECONDS = 60.0
 _EXIT_SECONDS = 5.0
-_CANCELLED = "was cancelled with seqctl"
-_CANCEL_SIGNALS = (10.0, signal.SIGTERM), (30.0, signal.SIGKILL)  # each after so many seconds
 
 on_poll: list[Callable[[Session], None]] = []
 summed_bytes = 0
@@ -99,16 +96,6 @@ class _RunJob:
                 self._say("goes on with the restarted daemon")
         finally:
             gate.open(0)  # the script gets its error from its own job
-        if _CANCELLED in str(cause) and not (self.session.closed or self.session.remote_cause):
-            self._end_process(cause)
-
-    def _end_process(self, cause: Error) -> None:
-        """Ends a script that gets no error, since it hangs or waits outside seqsync."""
-        for seconds, number in _CANCEL_SIGNALS:
-            if self._stopped.wait(seconds):
-                return
-            _log.error("seqsync: rank %d gets %s after %s", self.session.rank, number.name, cause)
-            os.kill(os.getpid(), number)
 
     def _say(self, text: str) -> None:
         if self.session.rank == 0:

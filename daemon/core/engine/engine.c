@@ -10,7 +10,6 @@
 #include "daemon/core/engine/engine_state.h"
 #include "daemon/core/engine/fail.h"
 #include "daemon/core/engine/meeting.h"
-#include "daemon/core/engine/pause.h"
 #include "daemon/core/engine/work.h"
 
 #include <assert.h>

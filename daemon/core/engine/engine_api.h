@@ -35,7 +35,7 @@ void engine_forming_waits(const struct engine *engine, const char *name, char *r
 
 uint32_t engine_conductor(const struct engine *engine);
 
-/* The name of a job for which this daemon should wait before it stops, or NULL. See pause.h. */
+/* The name of a job for which this daemon should wait before it stops, or NULL. See job.h. */
 const char *engine_unpaused_job(const struct engine *engine);
 bool engine_job_is_asked_to_pause(const struct engine *engine, uint64_t id);
 

@@ -212,7 +212,7 @@ enum event_kind {
     EVENT_ACTIVE,     /* its ranks have done collectives among themselves */
     EVENT_SUSPENDED,  /* all its ranks have been stopped for some more time */
     EVENT_WORKER_LAYERS,
-    EVENT_WORKER_PAUSE, /* see pause.h */
+    EVENT_WORKER_PAUSE, /* see job.h */
     EVENT_DRAIN,        /* this daemon wants to stop; repeated while it waits for a job */
 };
 

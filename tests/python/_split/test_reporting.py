@@ -1,10 +1,10 @@
 """`seqctl` shows a run's own steps, and names the rank that it waits for."""
 
+import gc
 import json
 import re
-import signal
 import socket
-import threading
+import subprocess
 import time
 from unittest import mock
 
@@ -40,6 +40,16 @@ def test_each_step_counts_once(step):
             training.calls += 1
         else:
             training.add_update(optimizers[event])
+    assert training.steps == 3
+
+
+def test_an_optimizer_that_is_built_for_each_step():
+    training = Training()
+    for _ in range(3):
+        training.calls += 1
+        optimizer = mock.Mock()
+        gc.collect()
+        training.add_update(optimizer)
     assert training.steps == 3
 
 
@@ -86,7 +96,7 @@ def _figures(wrapper):
     assert by_rank("host") == size * [socket.gethostname()]
     assert sum(by_rank("shard_tokens")) == LONG * size // 2
     until(lambda: len(seqctl("jobs").splitlines()) == 2, "one row")
-    assert re.findall(r"^seqsync_job_step\{.*\} (\d+)", seqctl("metrics"), re.M) == ["3"]
+    assert set(re.findall(r"^seqsync_job_step\{.*\} (\d+)", seqctl("metrics"), re.M)) == {"3"}
     dist.barrier()
 
 
@@ -157,6 +167,13 @@ def _lone_work():
         until(lambda: _waits.running_time() > activity.busy_at + 3, "an idle rank")
         idle_since = activity.busy_at
         until(lambda: sum(range(1 << 20)) and activity.busy_at > idle_since, "a busy rank")
+        until(lambda: _waits.running_time() > activity.busy_at + 3, "an idle rank")
+        with subprocess.Popen(["sh", "-c", "while :; do :; done"]) as scorer:
+            started = _waits.running_time()
+            try:
+                until(lambda: activity.busy_at > started + 3, "a rank with a busy child")
+            finally:
+                scorer.kill()
     dist.barrier()
 
 
@@ -170,19 +187,16 @@ def _cancelled():
     job = Job("DDP")
     model = job.wrap()
     train(job, model, LONG)
-    is_terminated = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: is_terminated.set())
-    _run_job._CANCEL_SIGNALS = [(0, signal.SIGTERM)]
     dist.barrier()
     if job.rank == 0:
         seqctl("cancel", "test.run")
-    until(is_terminated.is_set, "the signal")
+    dist.barrier()
     with pytest.raises(Exception, match="was cancelled"):
         train(job, model, SHORT)
 
 
 @thorough
-def test_cancel_reaches_ranks_that_hang_and_ranks_that_train(launch):
+def test_cancel_of_the_run_ends_its_training(launch):
     launch(_cancelled)
 
 

@@ -13,5 +13,4 @@ The files:
     fsdp1_turns.py      runs the passes of a turn inside FSDP1
     ddp_group.py        takes DDP's buckets in host memory from Gloo
     sum_queue.py        has the ranks agree whether the daemon or Gloo sums each of these
-    daemon_sum.py       passes a bucket through the daemon
 """

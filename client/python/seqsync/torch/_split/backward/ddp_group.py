@@ -14,25 +14,31 @@ from __future__ import annotations
 
 import functools
 import weakref
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch.distributed as dist
 from torch import Tensor
 
 from seqsync import _option_variables, _patches
 from seqsync.torch._internals import compat
-from seqsync.torch._split.backward import daemon_sum, sum_queue
-
-if TYPE_CHECKING:
-    from seqsync.torch._split.calls.watched import VariableState
+from seqsync.torch._split.backward import sum_queue
+from seqsync.torch._transport import daemon_sum
 
 SCRIPTS_GROUP = "the script's process group"
+
+
+class _RunState(Protocol):
+    """Is the part of `VariableState` in calls/watched.py that the sums need."""
+
+    has_started: bool
+
+    def report(self, text: str) -> None: ...
 
 
 class _ReducerGroup(dist.ProcessGroup):
     """Has the collectives that DDP's reducer calls, and leaves all but dense sums to Gloo."""
 
-    def __init__(self, ddp: Any, run: VariableState) -> None:
+    def __init__(self, ddp: Any, run: _RunState) -> None:
         self.gloo = ddp.process_group
         super().__init__(self.gloo.rank(), self.gloo.size())
         self._ddp = weakref.ref(ddp)
@@ -62,7 +68,7 @@ class _ReducerGroup(dist.ProcessGroup):
 _groups: weakref.WeakKeyDictionary[Any, _ReducerGroup] = weakref.WeakKeyDictionary()
 
 
-def attach(ddp: Any, run: VariableState) -> None:
+def attach(ddp: Any, run: _RunState) -> None:
     """Has the daemon sum the gradients of a new `ddp`, if the default group would use Gloo."""
     if not _option_variables.daemon_sums() or compat.experimental_option_of_ddp(ddp):
         return

@@ -35,7 +35,7 @@ from torch.futures import Future
 from seqsync import _run_job
 from seqsync.errors import Error
 from seqsync.torch._internals import compat
-from seqsync.torch._split.backward import daemon_sum
+from seqsync.torch._transport import daemon_sum
 
 _FIRST_PASS_SECONDS = 600.0  # a backward pass that has raised never reports its end
 _EXIT_SECONDS = 5.0

@@ -5,7 +5,10 @@ Nothing here waits for a GPU, or changes the statistics of its allocator.
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import itertools
+import os
 import re
 import threading
 import time
@@ -20,6 +23,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models.turns import collectives
 from seqsync.torch._split.reporting.training import training
 
+_CHILDREN_MAX = 128
 _WINDOW_SECONDS = 2.0  # over which the use of processors is measured
 _MAIN_SHARE = 0.02  # of a processor; writing a file to a slow disk needs little more
 _PROCESS_SHARE = 0.25  # which the threads that only poll stay below
@@ -69,6 +73,25 @@ def _resident_peak() -> int:
     return 1024 * int(found[1]) if found else 0
 
 
+def _seconds_of_children() -> float:
+    """Returns the processor time of the programs that this rank has started, such as a scorer."""
+    ended = os.times()
+    ticks = 0
+    found = _children_of(str(os.getpid()))
+    for pid in itertools.islice(found, _CHILDREN_MAX):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rpartition(b")")[2].split()
+            ticks += sum(map(int, fields[11:15]))  # utime to cstime in proc(5)
+            found += _children_of(pid)
+    return ended.children_user + ended.children_system + ticks / os.sysconf("SC_CLK_TCK")
+
+
+def _children_of(pid: str) -> list[str]:
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{pid}/children") as file:
+        return file.read().split()
+    return []
+
+
 class Activity:
     """Follows this rank through calls of `sample`. All ranks must create it at the same line."""
 
@@ -106,7 +129,7 @@ class Activity:
             self._window_start = now
 
     def _processor_seconds(self) -> tuple[float, float]:
-        return time.clock_gettime(self._main_clock), time.process_time()
+        return time.clock_gettime(self._main_clock), time.process_time() + _seconds_of_children()
 
     def _sample_memory(self) -> int:
         """Updates the peak, and returns the GPU's allocations, which show the work of any model."""
