@@ -117,11 +117,14 @@ class _RunJob:
                 is_asked = _is_asked_to_pause(session, is_paused)
                 if is_asked and not is_paused:
                     is_paused = self._vote()
-                for report in on_poll:
-                    report(session)
+                self._report()
                 self._stopped.wait(_RETRY_SECONDS if is_asked else POLL_SECONDS)
         except Error as error:
             return error
+
+    def _report(self) -> None:
+        for report in on_poll:
+            report(self.session)
 
     def _vote(self) -> bool:
         """Returns whether no rank has a hold, and then leaves the gate closed. Collective."""
@@ -137,6 +140,7 @@ class _RunJob:
         while not self._stopped.wait(seconds) and self._may_come_back(cause):
             with contextlib.suppress(Error):
                 self.session.reconnect()
+                self._report()  # so that the new daemon knows the other jobs as the run's
                 return self._reconnect_other_jobs()
             seconds = min(2 * seconds, POLL_SECONDS)
         return False

@@ -616,6 +616,24 @@ static void job_dismiss(struct engine *engine, struct engine_job *job)
     }
 }
 
+static void trace_end(struct engine *engine, const struct engine_job *job)
+{
+    const enum trace_level level = job->end.code == 0 ? TRACE_INFO : TRACE_WARNING;
+
+    if (job->pause == PAUSE_DONE) {
+        outbox_trace_job(&engine->out, TRACE_NOTICE, job->name, job->end.rank,
+                         "job %s has paused, and its ranks will open it again", job->name);
+    } else if (job->pause != PAUSE_UNABLE && job->step.last == 0) { /* a run's own job has none */
+        outbox_trace_job(&engine->out, level, job->name, job->end.rank, "job %s has ended: %s",
+                         job->name, job->end.text);
+    } else {
+        outbox_trace_job(&engine->out, level, job->name, job->end.rank,
+                         "job %s: generation %llu has ended after step %llu: %s", job->name,
+                         (unsigned long long)job->generation, (unsigned long long)job->step.last,
+                         job->end.text);
+    }
+}
+
 void engine_job_end(struct engine *engine, struct engine_job *job, const struct job_end *end)
 {
     if (job->state != JOB_RUNNING) {
@@ -639,10 +657,7 @@ void engine_job_end(struct engine *engine, struct engine_job *job, const struct 
         }
         outbox_action(&engine->out, ACTION_END)->job.job = job->id;
     }
-    outbox_trace_job(&engine->out, job->end.code == 0 ? TRACE_INFO : TRACE_WARNING, job->name,
-                     job->end.rank, "job %s: generation %llu has ended after step %llu: %s",
-                     job->name, (unsigned long long)job->generation,
-                     (unsigned long long)job->step.last, job->end.text);
+    trace_end(engine, job);
     if (engine_conducts(engine)) {
         if (job->min_ranks != 0) {
             record_job_ended(engine, job);
