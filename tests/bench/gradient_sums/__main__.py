@@ -18,9 +18,15 @@ from pathlib import Path
 import psutil
 import torch
 from comparison import hosts
-from result_rows import argument_parser, at_least, exact_row, finish, print_rows, ratio_row
+from result_rows import Target, argument_parser, at_least, exact_row, finish, print_rows, ratio_row
 
 LENGTHS = {"split": 256, "short": 64}
+TIME_TARGETS = {
+    ("one node", "split"): Target(1.0, reached=0.99, spread=0.12),
+    ("one node", "short"): Target(1.0, reached=0.97, spread=0.09),
+    ("two hosts", "split"): Target(1.0, reached=1.014, spread=0.14),
+    ("two hosts", "short"): Target(1.0, reached=0.90, spread=0.07),
+}
 STEPS = 7
 DEADLINE_S = 1800
 SAMPLE_S = 0.5
@@ -69,7 +75,7 @@ def compare(place, launchers, interface, rounds):
     yield exact_row(f"{place}, difference of the weights' change", difference, "relative", 1e-4)
     for kind, tokens in LENGTHS.items():
         times = [[statistics.median(x[tokens]["seconds"]) for x in each] for each in runs.values()]
-        yield compared(f"{place}, time of a {kind} step", times, "s", 1.0)
+        yield compared(f"{place}, time of a {kind} step", times, "s", TIME_TARGETS[place, kind])
         if len(launchers) > 1:
             sizes = [[x[tokens]["bytes"] / 1e6 for x in each] for each in runs.values()]
             yield compared(f"{place}, bytes on the link in a {kind} step", sizes, "MB", 0.75)
