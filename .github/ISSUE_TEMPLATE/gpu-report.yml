@@ -1,0 +1,33 @@
+name: GPU report
+description: The result of seqsync-compare on real GPUs, whether good or bad
+body:
+  - type: markdown
+    attributes:
+      value: |
+        Run `seqsync-compare --split 2 --report report.json -- YOUR COMMAND`. The report has no samples, paths or secrets.
+  - type: input
+    id: hardware
+    attributes:
+      label: GPUs, nodes and links
+      description: For example, 8 H100s on one node, with NVLink.
+    validations:
+      required: true
+  - type: input
+    id: job
+    attributes:
+      label: Trainer, model and length of the samples
+    validations:
+      required: true
+  - type: textarea
+    id: report
+    attributes:
+      label: Report
+      description: Attach report.json. If the command has failed before writing it, paste the error.
+    validations:
+      required: true
+  - type: textarea
+    id: check
+    attributes:
+      label: Check of the hardware
+      description: If you can, paste the output of `torchrun --nproc-per-node 2 -m seqsync.torch.check`.
+      render: text
