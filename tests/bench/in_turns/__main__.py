@@ -1,16 +1,19 @@
-"""Runs train.py under torchrun, with and without SEQSYNC_SPLIT.
+"""Compares train.py under SEQSYNC_SPLIT with its plain run, sorted batches and DeepSpeed's Ulysses.
 
-A time is that of the split run over that of the plain one, for all steps after the first
-two. The runs alternate, and the row has the median of the rounds and their range over it.
+Each round starts the jobs anew. They alternate after every step, so that a slow moment of the
+machine affects all of them. A row has the median of the rounds, and their range over it.
 """
 
-import os
-import subprocess
+import collections
+import contextlib
+import itertools
+import statistics
 import sys
-import tempfile
-from pathlib import Path
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
-import torch
+from in_turns.job import Job
+from numpy.linalg import norm
 from result_rows import (
     Target,
     argument_parser,
@@ -18,79 +21,123 @@ from result_rows import (
     exact_row,
     finish,
     print_rows,
+    ratio_row,
     row,
     versions_of,
 )
 
-WARM_UP = 2  # steps
-DEADLINE_S = 900
+Steps = list[tuple[int, int]]  # the latent frames of each rank's sample
+Rows = Iterator[dict[str, Any]]
 
 
-def train(ranks, is_split, *arguments):
-    variables = os.environ | {"SEQSYNC_SPLIT": str(ranks) if is_split else ""}
-    launcher = sys.executable, "-m", "torch.distributed.run", "--standalone"
-    script = Path(__file__).with_name("train.py")
-    with tempfile.NamedTemporaryFile() as file:
-        command = [*launcher, f"--nproc-per-node={ranks}", script, file.name, *map(str, arguments)]
-        run = subprocess.run(
-            command, env=variables, capture_output=True, text=True, timeout=DEADLINE_S
-        )
-        if run.returncode or is_split != ("seqsync: SEQSYNC_SPLIT" in run.stderr):
-            sys.exit(f"{run.stderr}\ntrain.py has failed, or was not split as asked")
-        return torch.load(file.name)
+class Workload(NamedTuple):
+    title: str
+    warm_up: Steps
+    steps: Steps
 
 
-def weights(rounds):
-    plain, split = (train(2, is_split, "--steps", 4)["change"] for is_split in (False, True))
-    print(f"an epoch changes a weight by up to {plain.abs().max():.1e}")
-    error = (split - plain).abs().max().item()
-    yield exact_row("error of a weight after an epoch", error, "absolute", 1e-5)
+# Half of the samples are images, and the kinds of steps have the shares that shuffling gives on
+# average. Each length comes twice, so that sorting leaves no imbalance, as in a large data set.
+TWO_IMAGES = [(1, 1)] * 2
+IMAGE_AND_CLIP = [(1, 5), (10, 1), (1, 16), (21, 1)]
+TWO_CLIPS = [(5, 10), (21, 16)]
+# A batch can only run whole after a much longer one, so rising lengths do not favour seqsync.
+MIXED = sorted(TWO_IMAGES + IMAGE_AND_CLIP + TWO_CLIPS, key=max)
+
+FIRST_STEPS = [(1, 1)] * 3  # in which seqsync checks the model
+WORKLOADS = {
+    "mixed": Workload("images and clips", [], MIXED),
+    "equal": Workload("equal clips", [(13, 13)], [(13, 13)] * 3),
+    "short": Workload("short clips after a long one", [(9, 1), (4, 4)], [(4, 4)] * 12),
+}
+KINDS = "split", "plain", "ulysses"
+PEERS = {"plain": "the plain run", "sorted": "sorted batches", "ulysses": "Ulysses"}
+TIME_TARGETS = {
+    ("mixed", "plain"): Target(0.7),
+    ("equal", "plain"): Target(1.11, reached=1.219, spread=0.01),
+    ("short", "plain"): Target(1.03, reached=1.08, spread=0.06),
+}
+MEMORY_TARGETS = {2: Target(0.6, reached=0.52), 4: Target(0.33, reached=0.266)}
+LARGEST_ERROR = 1e-5
 
 
-def memory(rounds):
-    for ranks, target in (2, Target(0.6, reached=0.52)), (4, 0.33):
-        runs = (train(ranks, is_split, "--steps", 3, "--activations") for is_split in (False, True))
-        plain, split = (run["activations"] for run in runs)
-        name = f"activations of the fullest of {ranks} ranks"
-        yield row(name, [split / plain], "ratio", target)
+def sorted_by_length(steps: Steps) -> Steps:
+    frames = sorted(itertools.chain(*steps))
+    return list(zip(frames[::2], frames[1::2], strict=True))
 
 
-def times(rounds, *arguments):
-    ratios = []
+def alternate(jobs: dict[str, Job], steps: Steps) -> dict[str, float]:
+    """Runs the steps in all jobs, and returns the seconds of each one's mean step.
+
+    The plain job also runs the sorted batches, if they differ. They would lead to other weights,
+    so their learning rate is 0.
+    """
+    regrouped = sorted_by_length(steps)
+    order = collections.deque(jobs if regrouped == steps else [*jobs, "sorted"])
+    seconds = collections.defaultdict(list)
+    for number, frames in enumerate(steps):
+        for name in order:
+            if name == "sorted":
+                seconds[name].append(jobs["plain"].step(regrouped[number], number, learning_rate=0))
+            else:
+                seconds[name].append(jobs[name].step(frames, number))
+        order.rotate()
+    return {name: statistics.mean(each) for name, each in seconds.items()}
+
+
+def time_rows(parts: list[str], rounds: int) -> Rows:
+    seconds = collections.defaultdict(list)
     for _ in range(rounds):
-        plain, split = (train(2, is_split, *arguments)["ends"] for is_split in (False, True))
-        ratios.append((split[-1] - split[WARM_UP - 1]) / (plain[-1] - plain[WARM_UP - 1]))
-    return ratios
+        with contextlib.ExitStack() as stack:
+            jobs = {kind: Job(stack, kind, 2) for kind in KINDS}
+            alternate(jobs, FIRST_STEPS)
+            for part in parts:
+                alternate(jobs, WORKLOADS[part].warm_up)
+                for name, mean in alternate(jobs, WORKLOADS[part].steps).items():
+                    print(f"{part}, {name}: {mean:.3f} s in a mean step", flush=True)
+                    seconds[part, name].append(mean)
+            changes = {kind: job.finish().change for kind, job in jobs.items()}
+        expected = changes.pop("plain")
+        for kind, change in changes.items():
+            error = float(norm(change - expected) / norm(expected))
+            name = f"error of the weights' change, {kind}"
+            yield exact_row(name, error, "relative", LARGEST_ERROR)
+
+    for part, peer in itertools.product(parts, PEERS):
+        if theirs := seconds.get((part, peer)):
+            name = f"time over {PEERS[peer]}, {WORKLOADS[part].title}"
+            yield ratio_row(name, seconds[part, "split"], theirs, TIME_TARGETS.get((part, peer)))
 
 
-def mixed(rounds):
-    ratios = times(rounds, "--steps", 18)
-    target = Target(0.7, reached=0.83, spread=0.07)
-    yield row("time on 2 ranks, images and clips", ratios, "ratio", target)
+def activations(kind: str, ranks: int) -> int:
+    """Returns the most bytes that autograd saves on a rank, for one clip among images."""
+    with contextlib.ExitStack() as stack:
+        job = Job(stack, kind, ranks, "--activations")
+        for seed in range(2):
+            job.step([13] + [1] * (ranks - 1), seed)
+        return job.finish().activations
 
 
-def equal(rounds):
-    ratios = times(rounds, "--steps", 6, "--frames", 13)
-    target = Target(1.11, reached=1.219, spread=0.01)
-    yield row("time on 2 ranks, equal clips", ratios, "ratio", target)
+def memory_rows() -> Rows:
+    plain = activations("plain", 2)  # which further ranks do not change
+    for ranks, target in MEMORY_TARGETS.items():
+        name = f"activations of the fullest of {ranks} ranks"
+        yield row(name, [activations("split", ranks) / plain], "ratio", target)
 
 
-def short(rounds):
-    ratios = times(rounds, "--steps", 32, "--first-frames", 13, "--frames", 4)
-    target = Target(1.03, reached=1.08, spread=0.06)
-    yield row("time on 2 ranks, short clips after a long one", ratios, "ratio", target)
-
-
-def main():
-    parts = {part.__name__: part for part in (weights, memory, mixed, equal, short)}
+def main() -> int:
+    choices = [*WORKLOADS, "memory"]
     parser = argument_parser("turns", __doc__)
-    parser.add_argument("--part", action="append", choices=parts)
+    parser.add_argument("--part", action="extend", nargs="+", choices=choices)
     parser.add_argument("--rounds", type=at_least(1), default=3)
     args = parser.parse_args()
+    parts = args.part or choices
     rows = []
-    for name in args.part or parts:
-        rows += print_rows(parts[name](args.rounds))
-    versions = versions_of("torch", "accelerate", "diffusers")
+    if timed := [part for part in WORKLOADS if part in parts]:
+        rows += print_rows(time_rows(timed, args.rounds))
+    if "memory" in parts:
+        rows += print_rows(memory_rows())
+    versions = versions_of("torch", "accelerate", "diffusers", "deepspeed")
     return finish(rows, args.json, gpu="none", versions=versions)
 
 

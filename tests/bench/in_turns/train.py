@@ -1,4 +1,4 @@
-"""A plain accelerate script that trains a small Wan under FSDP2, and records what it took.
+"""A plain accelerate script that trains a small Wan under FSDP2, in steps that job.py asks for.
 
 It does not mention seqsync. accelerate's FSDP plugin needs GPUs, so it shards the model itself.
 """
@@ -6,8 +6,8 @@ It does not mention seqsync. accelerate's FSDP plugin needs GPUs, so it shards t
 import argparse
 import collections
 import contextlib
-import random
 import time
+from multiprocessing.connection import Client
 
 import torch
 from accelerate import Accelerator
@@ -16,10 +16,8 @@ from diffusers import WanTransformer3DModel
 from torch.distributed.fsdp import fully_shard
 
 parser = argparse.ArgumentParser()
-parser.add_argument("result")
-parser.add_argument("--frames", type=int, help="of every clip; by default half are images")
-parser.add_argument("--first-frames", type=int, help="of the clips of the first step")
-parser.add_argument("--steps", type=int, required=True)
+parser.add_argument("address", help="of the socket from which the steps come")
+parser.add_argument("--ulysses", action="store_true", help="split each clip with DeepSpeed")
 parser.add_argument("--activations", action="store_true", help="count them, which takes time")
 args = parser.parse_args()
 
@@ -27,27 +25,33 @@ accelerator = Accelerator(cpu=True)
 set_seed(0)
 sizes = dict(num_attention_heads=4, attention_head_dim=64, ffn_dim=1024, num_layers=2)
 model = WanTransformer3DModel(in_channels=4, out_channels=4, text_dim=64, **sizes)
+if args.ulysses:
+    from in_turns import ulysses
+
+    ulysses.apply(model)
 for module in (*model.blocks, model):
     fully_shard(module)
-
-
-def draw_clip(number):
-    """A latent frame has 256 tokens."""
-    frames = args.frames or random.choice([1, random.randint(5, 21)])
-    if args.first_frames and number < accelerator.num_processes:
-        frames = args.first_frames
-    return torch.randn(4, frames, 32, 32), torch.randn(32, 64)
-
-
-clips = [draw_clip(i) for i in range(args.steps * accelerator.num_processes)]
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+optimizer = torch.optim.SGD(model.parameters())
 model = accelerator.prepare_model(model, device_placement=False, evaluation_mode=True)
-optimizer, loader = accelerator.prepare(optimizer, torch.utils.data.DataLoader(clips))
-set_seed(1, device_specific=True)
+optimizer = accelerator.prepare(optimizer)
 
 
-def loss_of(latents, text):
-    noise, sigma = torch.randn_like(latents), torch.rand(1)
+def draw_clip(frames):
+    """Returns latents, noise, a noise level and a text. A latent frame has 256 tokens."""
+    latents, noise = torch.randn(2, 1, 4, frames, 32, 32)
+    return latents.clone(), noise.clone(), torch.rand(1), torch.randn(1, 32, 64)
+
+
+def own_batches(frames, seed):
+    """Returns this rank's clip, or with Ulysses its part of every rank's clip."""
+    torch.manual_seed(seed)
+    clips = [draw_clip(count) for count in frames]
+    if not args.ulysses:
+        return [clips[accelerator.process_index]]
+    return [(ulysses.own_rows(x), ulysses.own_rows(noise), *rest) for x, noise, *rest in clips]
+
+
+def loss_of(latents, noise, sigma, text):
     prediction = model(torch.lerp(latents, noise, sigma), 1000 * sigma, text).sample
     return torch.nn.functional.mse_loss(prediction, noise - latents)
 
@@ -80,20 +84,24 @@ def whole_weights():
     return torch.cat([p.full_tensor().detach().flatten() for p in model.parameters()])
 
 
-start, ends = whole_weights(), []
-for batch in loader:
+def timed_step(frames, seed, learning_rate):
+    batches = own_batches(frames, seed)
+    optimizer.param_groups[0]["lr"] = learning_rate
+    begin = time.perf_counter()
     with accelerator.accumulate(model):
-        with counting_activations():
-            loss = loss_of(*batch)
-        accelerator.backward(loss)
+        for batch in batches:
+            with counting_activations():
+                loss = loss_of(*batch) / len(batches)
+            accelerator.backward(loss)
         optimizer.step()
         optimizer.zero_grad()
-    if accelerator.sync_gradients:
-        ends.append(time.perf_counter())
+    return time.perf_counter() - begin
 
-result = {"change": whole_weights() - start, "ends": ends}
-result["activations"] = accelerator.gather(torch.tensor([Saved.peak])).max().item()
-if accelerator.is_main_process:
-    torch.save(result, args.result)
+
+start = whole_weights()
+with Client(args.address) as driver:
+    while request := driver.recv():
+        driver.send(timed_step(*request))
+    driver.send(((whole_weights() - start).numpy(), Saved.peak))
 accelerator.wait_for_everyone()  # a rank that exits right after a gather may abort in Gloo
 accelerator.end_training()
