@@ -15,10 +15,10 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import NamedTuple
 
-# The spreads of figures that were recorded without one. README.md derives them.
+# The spreads of figures that were recorded without one. README.md explains them.
 COUNT_SPREAD = 0.02
 ESTIMATE_SPREAD = 0.03
-TIME_SPREAD = 0.38
+TIME_SPREAD = 0.10
 
 
 class Target(NamedTuple):

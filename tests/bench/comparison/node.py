@@ -11,7 +11,7 @@ MEMORY_SHARE = 0.5  # of what is free, for the buffers of all contenders
 TOKENS = 32 * KIB
 OF_LIMIT = 0.83
 OF_BASELINE = 0.95  # "no slower", with room for the scatter between two runs of one build
-SPREAD = 0.5  # of the figures that have been reached, which are the lower of 64 and 256 MiB
+SPREAD = 0.2  # of the figures that have been reached, which are the lower of 64 and 256 MiB
 # How many times as fast as whom, {workers: [(smallest size, {contender: times})]}.
 TARGETS = {
     2: [

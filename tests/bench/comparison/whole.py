@@ -6,9 +6,9 @@ import statistics
 
 from measure import workshop
 from processes import Failed
-from result_rows import TIME_SPREAD, Target
+from result_rows import Target
 
-SPEEDUP = Target(1.9, reached=1.10, spread=TIME_SPREAD)  # the goal is 0.95 of twice
+SPEEDUP = Target(1.9, reached=1.10, spread=0.05)  # the goal is 0.95 of twice
 
 
 def training(comparison):

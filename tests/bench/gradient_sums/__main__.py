@@ -78,7 +78,8 @@ def compare(place, launchers, interface, rounds):
         yield compared(f"{place}, time of a {kind} step", times, "s", TIME_TARGETS[place, kind])
         if len(launchers) > 1:
             sizes = [[x[tokens]["bytes"] / 1e6 for x in each] for each in runs.values()]
-            yield compared(f"{place}, bytes on the link in a {kind} step", sizes, "MB", 0.75)
+            name = f"{place}, bytes on the link in a {kind} step"
+            yield compared(name, sizes, "MB", Target(0.75, reached=0.67))
 
 
 def compared(name, figures, unit, target):

@@ -10,8 +10,15 @@ LENGTH_GOALS = {2: 1.8, 8: 6.5}  # times the plain run's, by GPUs
 SHARE_POINTS = 10  # by which seqsync's report may differ from the allocator
 EXCESS_GIB = 0.1  # for seqsync's buffers, in a phase that splitting cannot lower
 SCALING_PERCENT = 5
-# The figures of the rows that miss their goals. tests/bench/README.md has the causes.
-REACHED = {}
+# The jobs whose plain runs hold whole logits are so far above those goals that they could lose
+# much of their gain unnoticed. These are the figures that they have reached, by GPUs.
+LENGTHS_REACHED = {
+    "fsdp2": {2: 5.6, 8: 12.8},
+    "zero3": {2: 5.5, 8: 8.7},
+    "qwen3-vl": {2: 7.2, 8: 9.0},
+    "qwen2.5-vl": {2: 4.2, 8: 14.5},
+}
+LENGTH_SPREAD = 0.1  # since those figures are ratios of rounded lengths
 
 METHOD = f"""\
 No GPU has run these jobs. They ran on mock GPUs at their real widths, without values.
@@ -37,25 +44,23 @@ def print_run(job, result):
             print(f"    {size / GIB:6.2f} {line}")
 
 
-def _row(name, value, unit, goal=None, is_minimum=False):
-    return exact_row(name, value, unit, Target(goal, REACHED.get(name)), is_minimum)
-
-
 def rows_of_runs(label, plain, split):
     """Compares two runs of the same size."""
     excess = max(split.phases[name].peak - phase.peak for name, phase in plain.phases.items())
-    yield _row(f"{label}: peak above plain, worst phase", excess / GIB, "GiB", EXCESS_GIB)
+    yield exact_row(f"{label}: peak above plain, worst phase", excess / GIB, "GiB", EXCESS_GIB)
     share = 100 * split.activations / plain.activations
     reported = float("nan") if split.reported_share is None else 100 * split.reported_share
-    yield _row(f"{label}: share of activations, allocator", share, "%")
-    yield _row(f"{label}: share of activations, reported", reported, "%")
-    yield _row(f"{label}: error of that report", abs(reported - share), "points", SHARE_POINTS)
+    yield exact_row(f"{label}: share of activations, allocator", share, "%")
+    yield exact_row(f"{label}: share of activations, reported", reported, "%")
+    yield exact_row(f"{label}: error of that report", abs(reported - share), "points", SHARE_POINTS)
 
 
 def length_row(scaling, gpus):
     ratio = scaling.longest(gpus, True)[0] / scaling.longest(gpus, False)[0]
     name = f"{scaling.name} on {gpus}: longest sample over plain"
-    return _row(name, ratio, "ratio", LENGTH_GOALS.get(gpus), is_minimum=True)
+    reached = LENGTHS_REACHED.get(scaling.name, {}).get(gpus)
+    target = Target(LENGTH_GOALS.get(gpus), reached, LENGTH_SPREAD)
+    return exact_row(name, ratio, "ratio", target, is_minimum=True)
 
 
 def judged_rows(scaling, gpus):
@@ -75,7 +80,7 @@ def check_rows(scaling, gpus, run):
     print_run(job, result)
     error = 100 * abs(expected / max(phase.peak for phase in result.phases.values()) - 1)
     name = f"{scaling.name} on {gpus}: error of the extrapolated peak"
-    yield _row(name, error, "%", SCALING_PERCENT)
+    yield exact_row(name, error, "%", SCALING_PERCENT)
 
 
 def print_table(scaling, counts):
@@ -97,9 +102,12 @@ def print_table(scaling, counts):
             print(f"{kind} on {gpus}{peaks}{step}{int(longest):9}  {limit}")
             label = f"{scaling.name}, {kind} on {gpus}"
             rows += [
-                *(_row(f"{label}: {name}", x / GIB, "GiB") for name, x in figures.peaks.items()),
-                _row(f"{label}: collectives in a step", figures.collectives, "calls"),
-                _row(f"{label}: estimated step", figures.seconds, "s"),
-                _row(f"{label}: longest sample", int(longest), recipe.unit),
+                *(
+                    exact_row(f"{label}: {name}", x / GIB, "GiB")
+                    for name, x in figures.peaks.items()
+                ),
+                exact_row(f"{label}: collectives in a step", figures.collectives, "calls"),
+                exact_row(f"{label}: estimated step", figures.seconds, "s"),
+                exact_row(f"{label}: longest sample", int(longest), recipe.unit),
             ]
     return rows

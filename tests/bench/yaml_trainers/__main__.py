@@ -91,7 +91,7 @@ def measure(case, run, reference):
     yield "error of a learning rate", distance(*rates), "absolute", 0
     ours, theirs = run.weights(), reference.weights()
     error = largest(distance(ours[name], theirs[name]) for name in ours | theirs)
-    yield "error of a weight", error, "absolute", 1e-5
+    yield "error of a weight", error, "absolute", 1e-5 if is_dpo else 1e-6
     yield "change of a weight", largest_change(run), "absolute", None
 
     reports = [report for rank in run.ranks for report in rank["reports"]]

@@ -63,10 +63,18 @@ def test_a_fault_fails_its_row(monkeypatch, fault, failing):
     from whole_jobs import report
     from whole_jobs.scaling import Scaling
 
-    monkeypatch.setattr(report, "REACHED", {})
+    monkeypatch.setattr(report, "LENGTHS_REACHED", {})
     scaling = Scaling("fsdp2", functools.partial(by_formula, **fault))
     rows = [*report.judged_rows(scaling, 4), *report.judged_rows(scaling, 8)]
     assert [row["name"].partition(": ")[2] for row in regressions(rows)] == failing
+
+
+def test_a_job_that_loses_its_gain_fails_although_it_meets_the_goal():
+    from whole_jobs import report
+    from whole_jobs.scaling import Scaling
+
+    row = report.length_row(Scaling("fsdp2", by_formula), 2)
+    assert (row["ok"], row["regressed"]) == (True, True)
 
 
 @pytest.mark.slow
