@@ -122,30 +122,10 @@ static double row_number(const json_t *row, const char *key)
     return json_number_value(json_object_get(row, key));
 }
 
-void bench_report_reached(struct bench_report *report, enum bench_target target, double reached,
-                          double spread)
-{
-    if (target == BENCH_NO_TARGET || reached == 0) {
-        return;
-    }
-    json_t *row = json_array_get(report->rows, json_array_size(report->rows) - 1);
-    const double value = row_number(row, "value");
-    const double worse_by = target == BENCH_AT_LEAST ? reached - value : value - reached;
-
-    (void)json_object_set_new(row, "reached", need(json_real(reached)));
-    (void)json_object_set_new(row, "reached_spread", need(json_real(spread)));
-    (void)json_object_set_new(row, "regressed",
-                              json_boolean(value <= 0 || worse_by > reached * spread));
-}
-
 static void print_verdict(const json_t *row)
 {
     printf(" %8.4g %s; ", row_number(row, "target"),
            json_is_true(json_object_get(row, "ok")) ? "met" : "missed");
-    if (!json_is_null(json_object_get(row, "reached"))) {
-        printf("reached %g ± %.0f%%, ", row_number(row, "reached"),
-               100 * row_number(row, "reached_spread"));
-    }
     puts(json_is_true(json_object_get(row, "regressed")) ? "REGRESSED" : "no regression");
 }
 

@@ -39,15 +39,6 @@ void bench_report_machine(struct bench_report *report, const char *key, const ch
 void bench_report_add(struct bench_report *report, const char *name, const char *unit,
                       double *samples, size_t n, enum bench_target target, double bound);
 
-/* The spread of a time that was recorded without one; see tests/bench/README.md. */
-#define BENCH_TIME_SPREAD 0.38
-
-/* Gives the last row the figure that has been reached. The row then regresses if it is worse than
- * @reached by more than the fraction @spread, and no longer by missing its target. Does nothing if
- * @reached is 0, or for BENCH_NO_TARGET. */
-void bench_report_reached(struct bench_report *report, enum bench_target target, double reached,
-                          double spread);
-
 /* Prints to standard output. Returns true if no row has regressed. */
 bool bench_report_print(const struct bench_report *report, bool json);
 

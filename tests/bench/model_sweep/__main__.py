@@ -1,4 +1,4 @@
-"""Run by tests/bench/models, and by its timing part for each installed version."""
+"""Run by tests/bench/models."""
 
 import sys
 from pathlib import Path

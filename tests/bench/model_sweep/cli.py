@@ -1,4 +1,4 @@
-"""Compares `parallelize` with one process on many models, and measures its cost."""
+"""Compares `parallelize` with one process on many models and operators."""
 
 import argparse
 import importlib.metadata
@@ -12,10 +12,10 @@ import diffusers
 import transformers
 from result_rows import exit_status
 
-from model_sweep import report, sweep, timing
+from model_sweep import report, sweep
 from model_sweep.ranks import Failure, Ranks
 
-PARTS = ("models", "operators", "cost", "speed")
+PARTS = ("models", "operators")
 KEPT_SECTION = "\n## Memory at real sizes\n"  # has the results of tests/bench/long-models
 OPERATORS_DEADLINE_SECONDS = 4 * 3600
 
@@ -69,9 +69,6 @@ def arguments():
     parser.add_argument("--docs", type=Path)
     parser.add_argument("--deadline", type=positive, default=120)
     parser.add_argument("--samples", type=positive)
-    parser.add_argument("--rounds", type=positive, default=15)
-    parser.add_argument("--base", type=Path)
-    parser.add_argument("--serve-steps", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
 
@@ -80,13 +77,9 @@ def main():
     for library in (transformers, diffusers):
         library.logging.set_verbosity_error()
     warnings.simplefilter("ignore")
-    if args.serve_steps:
-        return timing.serve_steps()
     parts = {
         "models": lambda: model_rows(args),
         "operators": lambda: operator_rows(args),
-        "cost": lambda: timing.cost_rows(args.rounds),
-        "speed": lambda: timing.speed_rows(args.rounds, args.base),
     }
     rows = []
     for part in args.part or (["models"] if args.only or args.padded else PARTS):
