@@ -10,7 +10,8 @@ import seqsync.torch
 HEAD = """# Python API
 
 This page is generated from the docstrings with `python tests/docs/api.py > docs/reference/api.md`.
-Most scripts need only `parallelize` and `rank`, as the [tutorial](../guide/tutorial.md) shows.
+A script under [`SEQSYNC_SPLIT`](../guide/existing-trainers.md) needs none of it. Most others need
+only `parallelize` and `rank`, as the [tutorial](../guide/tutorial.md) shows.
 `Context`, `Step` and `Mask` form the [explicit API](explicit-api.md).
 
 *Collective* means that all ranks make the call, in the same order. Any call that communicates
@@ -18,6 +19,7 @@ raises `seqsync.Error` if another rank fails or does not arrive in time. In the 
 `optimizer`, `dataset` and `loader` are those of your script.
 """
 LISTS = {"Args": "Arguments", "Raises": "Raises", "Attributes": "Attributes"}
+EXPLICIT_API = seqsync.torch.Context, seqsync.torch.Step, seqsync.torch.Mask
 
 
 def entries():
@@ -75,14 +77,38 @@ def list_entry(term, description):
     return "\n".join(lines)
 
 
+def signature(name, value):
+    """Returns the name without its owner, and with its parameters if users pass any."""
+    short_name = name.rpartition(".")[2]
+    if (listed := parameters(value)) is None:
+        return short_name
+    return f"{short_name}{inspect.Signature(listed)}".replace("'", '"')
+
+
+def summary(cls):
+    """Lists the members of a class, each with the first line of its docstring."""
+    lines = [f"`help(seqsync.torch.{cls.__name__})` has the arguments, results and errors.\n"]
+    for _, name, value in entries():
+        if name.startswith(f"{cls.__name__}."):
+            first_line = inspect.getdoc(value).splitlines()[0]
+            lines.append(f"- `{signature(name, value)}`: {first_line}")
+    return "\n".join(lines)
+
+
 def render():
     parts = [HEAD.strip()]
+    summarized = tuple(f"{cls.__name__}." for cls in EXPLICIT_API)
     for level, name, value in entries():
+        if name.startswith(summarized):
+            continue
         parts.append(f"{'#' * level} {name}")
-        if (listed := parameters(value)) is not None:
-            call = f"{name.rpartition('.')[2]}{inspect.Signature(listed)}".replace("'", '"')
+        if parameters(value) is not None:
+            call = signature(name, value)
             parts.append(f"```python\n{textwrap.fill(call, 100, subsequent_indent='    ')}\n```")
         text, titled = sections(value)
+        if value in EXPLICIT_API:
+            text += f"\n\n{summary(value)}"
+            titled = {title: body for title, body in titled.items() if title == "Example"}
         parts.append(text)
         for title, body in titled.items():
             if title in LISTS:

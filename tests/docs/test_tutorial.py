@@ -5,6 +5,7 @@ and the output of rank 0, in which "..." stands for any text. A change that caus
 undone.
 """
 
+import ast
 import re
 import subprocess
 import sys
@@ -71,6 +72,13 @@ def assert_shows(shown: str, printed: str) -> None:
     for expected, actual in zip(DECIMAL.findall(shown), match.groups(), strict=True):
         _, decimals = expected.split(".")
         assert float(actual) == pytest.approx(float(expected), abs=1.5 / 10 ** len(decimals))
+
+
+def test_the_changes_add_up_to_the_example():
+    *_, last = launches()
+    example = ast.parse((TOP / "client/python/examples/tutorial.py").read_text())
+    del example.body[0]  # its docstring
+    assert ast.unparse(ast.parse(last.script)) == ast.unparse(example)
 
 
 @pytest.mark.slow

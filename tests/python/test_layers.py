@@ -338,4 +338,5 @@ def test_the_architecture_page_lists_every_patch():
     page = (Path(__file__).parents[2] / "docs" / "development/architecture.md").read_text()
     patches = re.findall(r"^def ([a-z]\w+)", SOURCES["_patches"], re.M)
     patches.remove("patched")  # which the others use
-    assert patches and [name for name in patches if f"| `{name}` |" not in page] == []
+    section = page.split("### Patches of other libraries")[1].split("\n#")[0]
+    assert patches and [name for name in patches if f"`{name}`" not in section] == []
