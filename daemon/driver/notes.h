@@ -33,11 +33,11 @@ struct job_note {
     uint64_t job; /* 0: it is forming */
     uint64_t ns;
     uint64_t step;
+    uint64_t suspended_ns;
     uint32_t cause;
     int32_t rank;
     bool overdue; /* in a verdict: it is stalled */
     bool suspended;
-    uint64_t suspended_ns;
     char text[MESSAGE_TEXT_MAX];
     char name[SEQSYNC_NAME_MAX + 1];
     char slurm_name[SEQSYNC_NAME_MAX + 1];

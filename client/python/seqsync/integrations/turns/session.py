@@ -133,6 +133,7 @@ def _who_sums() -> str:
     from seqsync.torch._split.calls import watched
 
     trained = [x for x in watched.models() if x.has_trained or x.reducer.must_be_called]
+    trained = trained or [x for x in watched.models() if not x.is_found]  # in a first validation
     names = sorted({model.reducer.who_sums() for model in trained})
     verb = "sums" if len(names) == 1 else "sum"
     return f"; {' and '.join(names)} {verb} the gradients" if names else ""
