@@ -24,7 +24,7 @@ def on_ranks(function, *arguments):
 class Llama:
     REAL = real.Llama()
     WIDTH = 4096
-    PEAK_TARGET = Target(12, reached=11.3)
+    PEAK_TARGET = Target(12, reached=10.3)
     # By whether the allocator has expandable segments.
     MILLION_TOKENS_TARGETS = {False: Target(5, reached=5.54), True: Target(5, reached=5.96)}
     # Where the search for the tokens that fit begins, by rung.
