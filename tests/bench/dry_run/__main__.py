@@ -6,12 +6,17 @@ import sys
 import conftest
 from result_rows import argument_parser, finish, print_rows
 
-from dry_run import costs, ranks, report, turns
+from dry_run import costs, million, published, ranks, report, turns
 
 
 def main():
     parser = argument_parser("dry-run", __doc__)
-    names = [*report.JOBS, *turns.jobs()]
+    others = {
+        **dict.fromkeys(turns.jobs(), turns.run),
+        **dict.fromkeys(published.MEASUREMENTS, published.run),
+        **dict.fromkeys(("trl-0.6b", "trl-8b", "million"), million.run),
+    }
+    names = [*report.JOBS, *others]
     parser.add_argument("--only", nargs="+", choices=names, default=names)
     parser.add_argument("--all-layers", action="store_true", help="do not repeat a layer's trace")
     args = parser.parse_args()
@@ -20,8 +25,8 @@ def main():
     print(costs.ASSUMPTIONS)
     rows = []
     for name in args.only:
-        if name not in report.JOBS:
-            rows += print_rows(turns.run(name))
+        if name in others:
+            rows += print_rows(others[name](name))
             continue
         title, job = report.JOBS[name]
         if args.all_layers:

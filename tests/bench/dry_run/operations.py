@@ -45,7 +45,8 @@ def mark_layers(blocks):
         if not compat.in_backward():
             add_mark("forward mark")
             hidden = output[0] if isinstance(output, tuple) else output
-            hidden.grad_fn.register_prehook(lambda _: add_mark("backward mark"))
+            if hidden.grad_fn:
+                hidden.grad_fn.register_prehook(lambda _: add_mark("backward mark"))
 
     for block in blocks:
         block.register_forward_hook(after_forward)

@@ -7,6 +7,7 @@ import itertools
 import os
 import tempfile
 import warnings
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -49,12 +50,12 @@ class Run(NamedTuple):
     """What a rank has done after its warm-up."""
 
     steps: list[list[operations.Operation]]
-    tokens: list[int]  # in the first MLP, in each step
-    first_tokens: int  # the same in the first step of the warm-up
-    allocated: int  # the most bytes
-    reserved: int
-    pinned: int
-    warnings: list[str]
+    tokens: Sequence[int] = ()  # in the first MLP, in each step
+    first_tokens: int = 0  # the same in the first step of the warm-up
+    allocated: int = 0  # the most bytes
+    reserved: int = 0
+    pinned: int = 0
+    warnings: Sequence[str] = ()
 
 
 def run(job, gpus=run_on_gpus, train=None):

@@ -1,11 +1,15 @@
 """A data-parallel script with a batch on each rank, with and without SEQSYNC_SPLIT.
 
-A run begins with its longest batch. An epoch has too many steps to run, so they are grouped by
-their longest batch, and the median step of each group stands for it.
+An epoch has too many steps to run, so they are grouped by their longest batch, and the median step
+of each group stands for it. The plain run also gets the same samples sorted by length, which
+balances its ranks. seqsync gains from having seen a long batch, so an epoch runs before and after
+the longest one.
 """
 
 import bisect
+import contextlib
 import dataclasses
+import itertools
 import os
 import random
 import warnings
@@ -37,12 +41,22 @@ BUCKETS = [
 ]
 
 
+Steps = list[tuple[float, list]]  # each with its weight, and the batch of each rank
+
+
 class Row(NamedTuple):
     title: str
-    goal: float
-    reached: float
-    steps: list[tuple[float, list]]  # each with its weight, and the batch of each rank
-    has_plans: bool = True  # of cuDNN; a run with equal lengths builds them only once
+    goal: float | None
+    reached: float | None
+    steps: Steps
+    is_epoch: bool = False
+
+
+class Comparison(NamedTuple):
+    model: models.Llama | models.Wan
+    first: list  # the batch of each rank in the warm-up
+    rows: list[Row]
+    sorted_epoch: Steps
 
 
 @dataclasses.dataclass
@@ -60,14 +74,20 @@ def draw_document(draw):
     return [[min(draw.randint(ends[number - 1] + 1 if number else 2, ends[number]), 128 * K)]]
 
 
-def epoch(draw_batch, tokens_of, bounds):
-    """Returns a step for each range of the longest batch between `bounds`, with its share."""
+def epoch(draw_batch, tokens_of, bounds, is_sorted=False):
+    """Returns a step for each range of the longest batch between `bounds`, with its share.
+
+    The shortest step comes first. With `is_sorted`, a step has samples of neighbouring lengths.
+    """
 
     def longest(step):
         return max(map(tokens_of, step))
 
     draw = random.Random(0)
-    steps = [[draw_batch(draw) for _ in range(GROUP)] for _ in range(EPOCH_STEPS)]
+    batches = [draw_batch(draw) for _ in range(GROUP * EPOCH_STEPS)]
+    if is_sorted:
+        batches.sort(key=tokens_of)
+    steps = [batches[start : start + GROUP] for start in range(0, len(batches), GROUP)]
     groups = [[] for _ in range(len(bounds) + 1)]
     for step in sorted(steps, key=longest):
         groups[bisect.bisect_left(bounds, longest(step))].append(step)
@@ -83,70 +103,103 @@ def after_first(steps):
     return [(0, steps[0][1]), *steps]
 
 
+def one_long(long, short, count=GROUP):
+    """Returns a step in which only the first rank of each group has a long batch."""
+    return [short if rank % GROUP else long for rank in range(count)]
+
+
 def jobs():
-    """Returns the model, the longest batch and the rows of each."""
-    short = "batches of 8k after one of 128k"
-    documents = epoch(draw_document, lambda x: x[0][0], [2 * K, 4 * K, 16 * K, 32 * K, 64 * K])
-    clips = epoch(lambda draw: draw.choice(BUCKETS), lambda x: x[0] * x[1] ** 2, [48 * K, 64 * K])
+    """Returns the `Comparison` of each name."""
+    documents = draw_document, lambda x: x[0][0], [2 * K, 4 * K, 16 * K, 32 * K, 64 * K]
+    clips = (
+        lambda draw: draw.choice(BUCKETS),
+        lambda x: x[0] * x[1] ** 2,
+        [12 * K, 32 * K, 48 * K, 64 * K],
+    )
+    longest = [[128 * K]], [[8 * K]]
+    short = "Llama 8B, batches of 8k after one of 128k"
     on_one_node = [
-        Row(f"Llama 8B, {short}", 1.02, 1.041, equal(8 * K), has_plans=False),
-        Row("Llama 8B, an epoch of documents", 0.7, 0.535, documents),
-        Row(
-            "Llama 8B, equal batches of 32k",
-            1.15,
-            1.278,
-            after_first(equal(32 * K)),
-            has_plans=False,
-        ),
-        Row("Llama 8B, equal batches of 128k", 1.05, 1.045, equal(128 * K), has_plans=False),
+        Row("Llama 8B, documents, short steps first", None, 2.793, epoch(*documents), True),
+        Row(short, 1.02, 1.041, [(0, one_long(*longest)), *equal(8 * K)]),
+        Row("Llama 8B, documents after one of 128k", 0.7, 0.497, epoch(*documents), True),
+        Row("Llama 8B, equal batches of 32k", 1.15, 1.278, after_first(equal(32 * K))),
+        Row("Llama 8B, equal batches of 128k", 1.05, 1.045, equal(128 * K)),
     ]
-    on_two = [Row(f"Llama 8B, {short}, two nodes", 1.02, 1.041, equal(8 * K, 16), has_plans=False)]
+    on_two = [Row(f"{short}, two nodes", 1.02, 1.041, equal(8 * K, 16))]
+    of_clips = [Row("Wan 14B, clips, short steps first", None, None, epoch(*clips), True)]
     return {
-        "turns": (models.Llama(), [[128 * K]], on_one_node),
-        "turns-16": (models.Llama(), [[128 * K]], on_two),
-        "turns-wan": (
-            Clips(),
-            max(BUCKETS),
-            [Row("Wan 14B, an epoch of clips", 0.45, 0.413, clips)],
+        "turns": Comparison(
+            models.Llama(), one_long([[K]], [[16]]), on_one_node, epoch(*documents, is_sorted=True)
+        ),
+        "turns-16": Comparison(models.Llama(), one_long(*longest, 16), on_two, []),
+        "turns-wan": Comparison(
+            Clips(), one_long((16, 16), min(BUCKETS)), of_clips, epoch(*clips, is_sorted=True)
         ),
     }
 
 
 def run(name):
     """Returns the rows of a job."""
-    model, longest, rows = jobs()[name]
+    model, first, rows, sorted_epoch = jobs()[name]
     steps = [batches for row in rows for _, batches in row.steps]
-    # The first step teaches seqsync the model. The second ends the replay with which FSDP2 begins.
-    first = [batch if rank % GROUP else longest for rank, batch in enumerate(steps[0])]
-    job = Job(model, [first, first, *steps], len(first), depth=3)
-    plain, split = (ranks.run(job, train=train) for train in (_plain, _split))
-    start = 0
+    # The time of a plain step does not depend on earlier ones, so each runs only once.
+    plain_steps = []
+    for weight, batches in itertools.chain(*(row.steps for row in rows), sorted_epoch):
+        if weight and batches not in plain_steps:
+            plain_steps.append(batches)
+    plain, _ = _estimates(model, first, plain_steps, _plain)
+    split, peaks = _estimates(model, first, steps, _split)
+
+    def mean_plain_step(steps):
+        return sum(weight * plain[plain_steps.index(each)] for weight, each in steps if weight)
+
+    if sorted_epoch:
+        when_sorted = mean_plain_step(sorted_epoch)
+        yield exact_row(f"{name}: estimated plain step, sorted by length", when_sorted, "s")
+    remaining = iter(split)
     for row in rows:
-        numbers = range(start, start + len(row.steps))
-        start = numbers.stop
-        yield from _rows(name, row, job, numbers, plain, split)
+        title = f"{name}: {row.title}"
+        before = mean_plain_step(row.steps)
+        after = sum(weight * next(remaining) for weight, _ in row.steps)
+        yield exact_row(f"{title}, estimated step without the variable", before, "s")
+        target = Target(row.goal, row.reached, ESTIMATE_SPREAD)
+        yield exact_row(f"{title}, over that", after / before, "ratio", target)
+        if row.is_epoch:
+            yield exact_row(f"{title}, over the sorted plain run", after / when_sorted, "ratio")
     if name == "turns":  # whose last step has a turn for every batch, and the longest
-        *others, in_turns = (max(x) for x in zip(*(peaks for _, peaks in split), strict=True))
+        *others, in_turns = peaks
         label = f"{name}: peak memory over that with a turn for every batch"
-        yield exact_row(label, max(others) / in_turns, "ratio", Target(1.02, reached=0.94))
+        yield exact_row(label, max(others) / in_turns, "ratio", Target(1.02, reached=0.964))
 
 
-def _rows(name, row, job, numbers, plain, split):
-    def seconds(results, change):
-        total = 0
-        for (weight, _), number in zip(row.steps, numbers, strict=True):
-            runs = [each._replace(steps=[each.steps[number]]) for each, _ in results]
-            total += weight * Figures(job, runs).seconds(change)
-        return total
+def _estimates(model, first, steps, train):
+    """Returns the seconds of each step, and the peak of each.
 
-    change = list if row.has_plans else operations.without_plans
-    before, after = seconds(plain, change), seconds(split, change)
-    yield exact_row(f"{name}: {row.title}, estimated step without the variable", before, "s")
-    target = Target(row.goal, row.reached, ESTIMATE_SPREAD)
-    yield exact_row(f"{name}: {row.title}, over that", after / before, "ratio", target)
-    if row.has_plans:
-        before, after = (seconds(x, operations.without_plans) for x in (plain, split))
-        yield exact_row(f"{name}: {row.title}, the same without plans", after / before, "ratio")
+    cuDNN's plans are left out. Here the plain run builds them in every step, but in a whole epoch
+    lengths repeat.
+    """
+    # The first step teaches seqsync the model. The second ends the replay with which FSDP2 begins.
+    job = Job(model, [first, first, *steps], len(first), depth=3)
+    runs, peaks = zip(*ranks.run(job, train=train), strict=True)
+    seconds = []
+    for number in range(len(steps)):
+        figures = Figures(job, [each._replace(steps=[each.steps[number]]) for each in runs])
+        seconds.append(figures.seconds(operations.without_plans))
+    return seconds, [max(of_step) for of_step in zip(*peaks, strict=True)]
+
+
+@contextlib.contextmanager
+def planned_as_whole(job, model, all_parameters):
+    """Has seqsync plan its turns, too, as it would for all layers."""
+    transformer = AssumedTransformer.like(model)._replace(weights=all_parameters)
+    with (
+        # The operands have no values.
+        mock.patch.object(operands.Operands, "_place_of_fault", lambda *_: None),
+        ranks.planned_as_whole(job, model, all_parameters),
+        mock.patch.object(AssumedTransformer, "like", lambda _: transformer),
+        mock.patch.object(planner, "_bytes_of_pass", lambda _: 3 * 2 * all_parameters),
+    ):
+        yield
 
 
 def _split(job):
@@ -159,22 +212,14 @@ def _plain(job):
     model, blocks, all_parameters = ranks.build(job)
     job.model.enable_checkpoints(model)
     ranks.shard_weights(model, blocks)
-    transformer = AssumedTransformer.like(model)._replace(weights=all_parameters)
     warnings.filterwarnings("ignore", "FSDP2-wrapped module")
     reference = host.Reference()
     steps = []
     peaks = []
-    with (
-        # The operands have no values.
-        mock.patch.object(operands.Operands, "_place_of_fault", lambda *_: None),
-        # The turns are planned as for all layers too.
-        ranks.planned_as_whole(job, model, all_parameters),
-        mock.patch.object(AssumedTransformer, "like", lambda _: transformer),
-        mock.patch.object(planner, "_bytes_of_pass", lambda _: 3 * 2 * all_parameters),
-    ):
+    with planned_as_whole(job, model, all_parameters):
         for batches in job.batches:
             torch.cuda.reset_peak_memory_stats()
             loss = job.model.script(model, batches[int(os.environ["RANK"])])
             steps.append(ranks.traced_step(model, loss, reference)[1])
             peaks.append(torch.cuda.max_memory_allocated())
-    return Run(steps[job.warm_up :], [], 0, max(peaks), 0, 0, []), peaks[job.warm_up :]
+    return Run(steps[job.warm_up :]), peaks[job.warm_up :]
