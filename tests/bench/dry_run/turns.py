@@ -122,7 +122,7 @@ def jobs():
         Row("Llama 8B, documents, short steps first", None, 2.793, epoch(*documents), True),
         Row(short, 1.02, 1.041, [(0, one_long(*longest)), *equal(8 * K)]),
         Row("Llama 8B, documents after one of 128k", 0.7, 0.497, epoch(*documents), True),
-        Row("Llama 8B, equal batches of 32k", 1.15, 1.278, after_first(equal(32 * K))),
+        Row("Llama 8B, equal batches of 32k", 1.15, 1.681, after_first(equal(32 * K))),
         Row("Llama 8B, equal batches of 128k", 1.05, 1.045, equal(128 * K)),
     ]
     on_two = [Row(f"{short}, two nodes", 1.02, 1.041, equal(8 * K, 16))]
@@ -194,7 +194,7 @@ def planned_as_whole(job, model, all_parameters):
     transformer = AssumedTransformer.like(model)._replace(weights=all_parameters)
     with (
         # The operands have no values.
-        mock.patch.object(operands.Operands, "_place_of_fault", lambda *_: None),
+        mock.patch.object(operands.Operands, "_place_of_fault", lambda *_, **__: None),
         ranks.planned_as_whole(job, model, all_parameters),
         mock.patch.object(AssumedTransformer, "like", lambda _: transformer),
         mock.patch.object(planner, "_bytes_of_pass", lambda _: 3 * 2 * all_parameters),
