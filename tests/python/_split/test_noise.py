@@ -3,6 +3,7 @@
 import os
 import queue
 import re
+from unittest import mock
 
 import mock_gpu
 import pytest
@@ -10,10 +11,13 @@ import torch
 import torch.distributed as dist
 from gpu.test_turns_in_call import join
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from turns.support import set_variable
 
 from _split import test_refusals
 from _split.support import PROBES, WIDTH, Job, Net
+from seqsync.torch._sharded import operand_log
+from seqsync.torch._split.turns import new_memory
 
 pytestmark = pytest.mark.slow
 
@@ -87,6 +91,23 @@ def _replays(folder, count):
 def test_replays_in_bf16_raise_no_alarm(gpus, tmp_path):
     """Four small models make SEQSYNC_TEST_STEPS, and one with 30 layers a tenth of them."""
     gpus(_replays, tmp_path, int(os.environ.get("SEQSYNC_TEST_STEPS", 10)), env=NOISY)
+
+
+def _zeroed_shapes():
+    x = torch.ones(5, device="cuda", requires_grad=True)
+    with (
+        mock.patch.object(new_memory, "_fill_with_zeros") as fill,
+        operand_log.recording(operand_log.OperandLog()),
+        new_memory.zeroed(has_tiles=False),
+        torch.autograd.graph.save_on_cpu(pin_memory=True),
+    ):
+        checkpoint(torch.sin, x, use_reentrant=True)
+        torch.empty(3)
+    return [call.args[0].shape for call in fill.call_args_list]
+
+
+def test_offloaded_checkpoints_are_not_zeroed_first(gpus):
+    assert gpus(_zeroed_shapes) == [[(3,)]] * 2
 
 
 def _with_fault(folder, mistake):

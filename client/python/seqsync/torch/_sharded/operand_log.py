@@ -16,7 +16,7 @@ import threading
 import weakref
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from types import CodeType, FrameType
+from types import FrameType
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -42,8 +42,11 @@ _EXPORTS = frozenset(
     "__index__ __int__".split()
 )
 _ROUNDINGS = frozenset("round floor ceil trunc sign".split())
-# These allocate buffers that they fill at once, for shards and gathered weights.
-_FRAMEWORKS = "seqsync.", "deepspeed.", "torch.distributed."
+# These allocate buffers that they fill at once: shards, gathered weights and offloaded activations.
+_FRAMEWORKS = (
+    *("seqsync.", "deepspeed.", "torch.distributed."),
+    *("torch.autograd.graph", "trl.models.activation_offloading"),
+)
 # Between the line that calls an operator and `OperandLog.run`, frames come from these modules.
 _PASSING = (
     *("torch.", "seqsync._patches", "seqsync.torch._sharded.dispatch"),
@@ -280,15 +283,14 @@ def _summary(x: Tensor) -> Tensor | StartedChecksum:
 def _caller(skips_seqsync: bool = False) -> FrameType:
     frame = sys._getframe(1)
     while frame.f_back and (
-        _only_passes(frame.f_code, frame.f_globals.get("__name__"))
-        or (skips_seqsync and _is_in_seqsync(frame))
+        _only_passes(frame.f_globals.get("__name__")) or (skips_seqsync and _is_in_seqsync(frame))
     ):
         frame = frame.f_back
     return frame
 
 
 @functools.lru_cache(4096)
-def _only_passes(_: CodeType, module_name: object) -> bool:
+def _only_passes(module_name: object) -> bool:
     return str(module_name).startswith(_PASSING)
 
 
