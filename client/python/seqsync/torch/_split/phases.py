@@ -93,6 +93,8 @@ _thread = _Thread()
 _calls: weakref.WeakValueDictionary[int, CallState] = weakref.WeakValueDictionary()
 _holders: dict[CallState, Release | None] = {}  # keeps them alive, since other ranks wait for them
 _threads_in_backward: set[int] = set()
+outside_pass = threading.Event()  # a thread that polls can sleep on it during a turn's pass
+outside_pass.set()
 
 
 class CallState:
@@ -158,10 +160,12 @@ class CallState:
         between_passes = self._phase
         self.move_to(phase)
         running.turn = turn
+        outside_pass.clear()
         try:
             with torch.autograd.set_multithreading_enabled(False):
                 yield
         finally:
+            outside_pass.set()
             running.turn = None
             if self._phase is phase:  # an interrupt on another thread may have ended the call
                 self.move_to(between_passes)

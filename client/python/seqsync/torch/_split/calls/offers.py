@@ -27,10 +27,12 @@ import torch.distributed as dist
 
 from seqsync import _waits
 from seqsync.torch._internals import compat
+from seqsync.torch._split import phases
 
 WAIT_SECONDS = 5.0  # for a rank that shows no sign
 LONG_WAIT_SECONDS = 300.0  # likewise, if the call is unlikely to fit whole
 _POST_SECONDS = 0.012  # between two looks at this rank's counts
+_POST_SECONDS_IN_PASS = 0.25  # each look takes the GIL from the thread that runs the model
 _TIMEOUTS_MAX = 3  # in a row at one line, for a rank that has come there before
 _REMEMBERED = 64  # lines, and kinds of calls
 
@@ -214,6 +216,7 @@ class _Offers:
         """Posts a state once it has lasted. A rank that has gone on alone must soon wait."""
         previous = None
         while self._can_offer and not self._stopped.wait(_POST_SECONDS):
+            phases.outside_pass.wait(_POST_SECONDS_IN_PASS)  # in which no rank of its group offers
             with contextlib.suppress(RuntimeError, ValueError):  # the script has ended its group
                 state = self._state()
                 if state == previous and state != self._posted:
