@@ -1,7 +1,6 @@
 """Keeps a restart of a daemon and this process's use of its jobs apart.
 
-    with Hold(lambda: [session]):       # waits while a daemon restarts
-        session.call("barrier", session)
+A split call acquires a `Hold` for its turns, and waits there while a daemon restarts.
 
 See Note [Restarts of a daemon] in _run_job.py, whose thread opens and closes the gate.
 """
@@ -42,13 +41,6 @@ class Hold:
     def release(self) -> None:
         if self in gate.holds:
             gate.leave(self)
-
-    def __enter__(self) -> Hold:
-        self.acquire()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.release()
 
     def wait_for_restart(self, error: BaseException) -> bool:
         """Returns True once the jobs are open again, if `error` is the loss of a daemon."""

@@ -26,7 +26,6 @@ from collections.abc import Callable
 from typing import Any
 
 from seqsync import _c, _session, _waits
-from seqsync._holds import Hold as Hold
 from seqsync._holds import gate
 from seqsync._session import Session
 from seqsync.errors import Error
