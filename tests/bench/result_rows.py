@@ -78,9 +78,11 @@ def ratio_row(name, values, references, target=None):
 
 
 def verdict_text(each):
-    if each["target"] is None:
+    if each["target"] is None and each["reached"] is None:
         return ""
-    text = f"target {each['target']:g}, {'met' if each['ok'] else 'missed'}; "
+    text = ""
+    if each["target"] is not None:
+        text += f"target {each['target']:g}, {'met' if each['ok'] else 'missed'}; "
     if each["reached"] is not None:
         text += f"reached {each['reached']:g} ± {each['reached_spread']:.0%}, "
     return text + ("REGRESSED" if each["regressed"] else "no regression")

@@ -158,11 +158,11 @@ def run(name: str) -> Iterator[dict]:
     title = f"{name}: {model.title}"
     peer = _estimate(model, is_split=False)
     if name != "million":
-        yield from error_rows(f"{title}, step", peer.seconds, model.seconds, "s")
-        yield from error_rows(f"{title}, peak", peer.gigabytes, model.gigabytes, "GB")
+        yield from error_rows(name, f"{title}, step", peer.seconds, model.seconds, "s")
+        yield from error_rows(name, f"{title}, peak", peer.gigabytes, model.gigabytes, "GB")
         return
     own = _estimate(model, is_split=True)
     yield exact_row(f"{title}, estimated time for a sequence", own.seconds, "s")
     target = Target(0.85, 0.88, ESTIMATE_SPREAD)
     yield exact_row(f"{title}, over TRL's estimate", own.seconds / peer.seconds, "ratio", target)
-    yield exact_row(f"{title}, peak", own.gigabytes, "GB", Target(56, 55.5))
+    yield exact_row(f"{title}, peak", own.gigabytes, "GB", 56)

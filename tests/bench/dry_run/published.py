@@ -11,7 +11,7 @@ from typing import NamedTuple
 import mock_gpu
 import torch
 import transformers
-from result_rows import exact_row
+from result_rows import ESTIMATE_SPREAD, exact_row
 
 from dry_run import host, models, operations, ranks
 from dry_run.figures import Figures
@@ -112,14 +112,25 @@ MEASUREMENTS = {
         Job(models.HunyuanVideo(), [33, 33], 1, has_fsdp=False, depth=20, warm_up=1),
     ),
 }
+# The estimates in the manual, by job and unit.
+RECORDED = {
+    "trl-8b": {"s": 364, "GB": 55.0},
+    "trl-0.6b": {"s": 137, "GB": 20.0},
+    "mpt-64k": {"s": 43.9},
+    "mpt-8k": {"s": 15.1},
+    "wan-video": {"s": 177},
+    "hunyuan-video": {"s": 1647},
+}
 
 
-def error_rows(title: str, estimated: float, measured: float, unit: str) -> list[dict]:
-    """Returns an estimate beside its measurement."""
+def error_rows(name: str, title: str, estimated: float, measured: float, unit: str) -> list[dict]:
+    """Returns an estimate beside its measurement. The last row fails if the manual is outdated."""
+    change = abs(estimated / RECORDED[name][unit] - 1)
     return [
         exact_row(f"{title}, published", measured, unit),
         exact_row(f"{title}, estimated", estimated, unit),
         exact_row(f"{title}, error", 100 * (estimated / measured - 1), "%"),
+        exact_row(f"{title}, change from the manual", change, "relative", ESTIMATE_SPREAD),
     ]
 
 
@@ -129,4 +140,4 @@ def run(name: str) -> list[dict]:
     seconds = Figures(job, ranks.run(job, train=on_rank)).seconds(
         lambda step: operations.with_kernel(operations.without_plans(step), "flash")
     )
-    return error_rows(f"{name}: {title}", calls * seconds, measured, "s")
+    return error_rows(name, f"{name}: {title}", calls * seconds, measured, "s")

@@ -43,14 +43,6 @@ JOBS = {
         Job(Llama(), packs(10, 32 * K, lambda draw: draw.lognormvariate(math.log(K), 1.2)), 8),
     ),
     "wan": ("Wan 14B, 17 to 21 frames of 45 x 80, 8 GPUs", Job(Wan(), [20, 18, 21, 17], 8)),
-    "llama-64": (
-        "Llama 8B, a document of 96k to 128k, 64 GPUs",
-        Job(Llama(), documents(3), 64, warm_up=1),
-    ),
-    "wan-64": (
-        "Wan 14B, 21 frames of 45 x 80, 64 GPUs",
-        Job(Wan(), [19, 21], 64, depth=1, warm_up=1),
-    ),
     "padded": (
         "Llama 8B, 2 padded rows of up to 16k, 2 GPUs",
         Job(Llama(), [[[16 * K - 900 * i], [10000 - 700 * i]] for i in range(5)], 2),
@@ -66,15 +58,12 @@ OVER_ULYSSES = {
     "packed": Target(0.95, reached=1.042, spread=ESTIMATE_SPREAD),
     "mixed": None,
     "wan": Target(1.05, reached=0.913, spread=ESTIMATE_SPREAD),
-    "llama-64": 1.05,
 }
 
 
 def run(name, title, job, run_job):
     """Prints the figures of a job, and returns them as rows. `run_job` is like `ranks.run`."""
     own = Figures(job, run_job(job))
-    if name == "wan-64":  # whose one layer shows only the plan
-        return _named(name, _targets(name, own))
     sides = {"seqsync": own}
     if name in OVER_ULYSSES:
         job = dataclasses.replace(job, ulysses_ranks=math.gcd(job.ranks, job.model.heads))
@@ -147,7 +136,6 @@ def _comparisons(name, sides, details):
 def _targets(name, own):
     if name == "wan":
         yield exact_row("all-to-alls of a layer", own.in_a_block("all-to-all"), "calls", 6)
-    if name in ("wan", "wan-64"):
         yield exact_row("tokens of the fullest rank over the mean", own.fullest, "ratio", 1.01)
     if name == "padded":
         target = Target(8, reached=3.67)

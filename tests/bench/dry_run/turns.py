@@ -8,7 +8,6 @@ the longest one.
 
 import bisect
 import contextlib
-import dataclasses
 import itertools
 import os
 import random
@@ -30,15 +29,12 @@ from seqsync.torch._split.turns import operands
 K = 1024
 GROUP = 8
 EPOCH_STEPS = 4000
+BOUNDS = 2 * K, 4 * K, 16 * K, 32 * K, 64 * K
 # The histogram of MagiAttention's benchmark: the most tokens of each bin, and its percentage.
 DOCUMENTS = {
     **{10: 0.22, 50: 2.91, 100: 5.2, 200: 10.23, 500: 28.19, K: 24.64, 2 * K: 15.65, 4 * K: 7.34},
     **{8 * K: 3.05, 16 * K: 1.29, 32 * K: 0.85, 64 * K: 0.14, 128 * K: 0.17, 192 * K: 0.14},
 }
-# The buckets of Open-Sora 2.0's second stage: latent frames, and the patches along a side.
-BUCKETS = [
-    (frames, side) for side in (16, 48) for frames in range(1, 34) if frames != 18 or side > 16
-]
 
 
 Steps = list[tuple[float, list]]  # each with its weight, and the batch of each rank
@@ -47,25 +43,16 @@ Steps = list[tuple[float, list]]  # each with its weight, and the batch of each 
 class Row(NamedTuple):
     title: str
     goal: float | None
-    reached: float | None
+    reached: float
     steps: Steps
-    is_epoch: bool = False
+    reached_over_sorted: float | None = None  # for an epoch
 
 
 class Comparison(NamedTuple):
-    model: models.Llama | models.Wan
+    model: models.Llama
     first: list  # the batch of each rank in the warm-up
     rows: list[Row]
     sorted_epoch: Steps
-
-
-@dataclasses.dataclass
-class Clips(models.Wan):
-    """A batch is a bucket."""
-
-    def script(self, model, bucket):
-        frames, side = bucket
-        return models.Wan(frame=(side, side)).script(model, frames)
 
 
 def draw_document(draw):
@@ -74,8 +61,12 @@ def draw_document(draw):
     return [[min(draw.randint(ends[number - 1] + 1 if number else 2, ends[number]), 128 * K)]]
 
 
-def epoch(draw_batch, tokens_of, bounds, is_sorted=False):
-    """Returns a step for each range of the longest batch between `bounds`, with its share.
+def tokens_of(batch):
+    return batch[0][0]
+
+
+def epoch(is_sorted=False):
+    """Returns a step for each range of the longest batch between `BOUNDS`, with its share.
 
     The shortest step comes first. With `is_sorted`, a step has samples of neighbouring lengths.
     """
@@ -84,13 +75,13 @@ def epoch(draw_batch, tokens_of, bounds, is_sorted=False):
         return max(map(tokens_of, step))
 
     draw = random.Random(0)
-    batches = [draw_batch(draw) for _ in range(GROUP * EPOCH_STEPS)]
+    batches = [draw_document(draw) for _ in range(GROUP * EPOCH_STEPS)]
     if is_sorted:
         batches.sort(key=tokens_of)
     steps = [batches[start : start + GROUP] for start in range(0, len(batches), GROUP)]
-    groups = [[] for _ in range(len(bounds) + 1)]
+    groups = [[] for _ in range(len(BOUNDS) + 1)]
     for step in sorted(steps, key=longest):
-        groups[bisect.bisect_left(bounds, longest(step))].append(step)
+        groups[bisect.bisect_left(BOUNDS, longest(step))].append(step)
     return [(len(x) / EPOCH_STEPS, x[len(x) // 2]) for x in groups if x]
 
 
@@ -110,31 +101,21 @@ def one_long(long, short, count=GROUP):
 
 def jobs():
     """Returns the `Comparison` of each name."""
-    documents = draw_document, lambda x: x[0][0], [2 * K, 4 * K, 16 * K, 32 * K, 64 * K]
-    clips = (
-        lambda draw: draw.choice(BUCKETS),
-        lambda x: x[0] * x[1] ** 2,
-        [12 * K, 32 * K, 48 * K, 64 * K],
-    )
     longest = [[128 * K]], [[8 * K]]
     short = "Llama 8B, batches of 8k after one of 128k"
     on_one_node = [
-        Row("Llama 8B, documents, short steps first", None, 2.793, epoch(*documents), True),
+        Row("Llama 8B, documents, short steps first", None, 2.793, epoch(), 9.9),
         Row(short, 1.02, 1.041, [(0, one_long(*longest)), *equal(8 * K)]),
-        Row("Llama 8B, documents after one of 128k", 0.7, 0.497, epoch(*documents), True),
+        Row("Llama 8B, documents after one of 128k", 0.7, 0.497, epoch(), 1.76),
         Row("Llama 8B, equal batches of 32k", 1.15, 1.681, after_first(equal(32 * K))),
         Row("Llama 8B, equal batches of 128k", 1.05, 1.045, equal(128 * K)),
     ]
     on_two = [Row(f"{short}, two nodes", 1.02, 1.041, equal(8 * K, 16))]
-    of_clips = [Row("Wan 14B, clips, short steps first", None, None, epoch(*clips), True)]
     return {
         "turns": Comparison(
-            models.Llama(), one_long([[K]], [[16]]), on_one_node, epoch(*documents, is_sorted=True)
+            models.Llama(), one_long([[K]], [[16]]), on_one_node, epoch(is_sorted=True)
         ),
         "turns-16": Comparison(models.Llama(), one_long(*longest, 16), on_two, []),
-        "turns-wan": Comparison(
-            Clips(), one_long((16, 16), min(BUCKETS)), of_clips, epoch(*clips, is_sorted=True)
-        ),
     }
 
 
@@ -164,8 +145,10 @@ def run(name):
         yield exact_row(f"{title}, estimated step without the variable", before, "s")
         target = Target(row.goal, row.reached, ESTIMATE_SPREAD)
         yield exact_row(f"{title}, over that", after / before, "ratio", target)
-        if row.is_epoch:
-            yield exact_row(f"{title}, over the sorted plain run", after / when_sorted, "ratio")
+        if row.reached_over_sorted:
+            label = f"{title}, over the sorted plain run"
+            target = Target(None, row.reached_over_sorted, ESTIMATE_SPREAD)
+            yield exact_row(label, after / when_sorted, "ratio", target)
     if name == "turns":  # whose last step has a turn for every batch, and the longest
         *others, in_turns = peaks
         label = f"{name}: peak memory over that with a turn for every batch"

@@ -40,6 +40,11 @@ def test_a_row_that_measured_nothing_fails(target):
     assert (result["ok"], result["regressed"]) == (False, True)
 
 
+def test_the_line_names_a_regression_without_a_goal(capsys):
+    print_rows([row("figure", [3], "ratio", Target(None, reached=2))])
+    assert capsys.readouterr().out.endswith("reached 2 ± 2%, REGRESSED\n")
+
+
 def test_the_line_and_the_file_have_both_verdicts(capsys, tmp_path):
     rows = print_rows(row("figure", [value], "ratio", UNMET_MAXIMUM) for value in (2.1, 2.3))
     within, beyond = capsys.readouterr().out.splitlines()
