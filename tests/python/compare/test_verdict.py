@@ -135,6 +135,16 @@ def test_the_verdict_says_whether_the_peak_falls(mebibytes, phase, text):
     assert text in report.as_json(judge(*runs), runs, 2)["reason"]
 
 
+@pytest.mark.parametrize("shares, is_blamed", [([1.0], True), ([1.0, 0.5], False)])
+def test_a_whole_head_is_not_blamed_for_the_peak_beside_a_split_model(shares, is_blamed):
+    runs = [run(), run()]
+    record = runs[1].ranks[0]
+    record.peak_bytes *= 2
+    record.models = [SplitModel("Linear", True, 6, 0, 1.0, x, [], False) for x in shares]
+    reason = report.as_json(judge(*runs), runs, 2)["reason"]
+    assert ("keeps 100% of the activations of Linear" in reason) == is_blamed
+
+
 def test_float16_may_skip_other_steps():
     split = run(in_steps("batches", lambda x: x + 1))
     assert judge(run(), split).kind is DIFFERENT

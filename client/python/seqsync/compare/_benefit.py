@@ -59,9 +59,11 @@ def _cause(plain: RankRecord, split: RankRecord) -> str:
             f"Most of it is temporary memory {split.peak_phase}, and the activations are small. "
             "Try longer samples"
         )
-    for model in split.models:
-        if model.is_trained and (model.activation_share or 0) > _NOTABLE_RATIO:
-            return f"A rank keeps {model.activation_share:.0%} of the activations of {model.name}"
+    # The models' sizes are unknown, so one that is not split explains nothing beside one that is.
+    shares = [(x.activation_share or 0, x.name) for x in split.models if x.is_trained]
+    share, name = min(shares, default=(0, ""))
+    if share > _NOTABLE_RATIO:
+        return f"A rank keeps {share:.0%} of the activations of {name}"
     whole = sum(model.whole_batches for model in split.models)
     return (
         f"It is reached {split.peak_phase}. When the backward pass begins, the split run holds "
