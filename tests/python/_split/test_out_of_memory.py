@@ -5,6 +5,7 @@ A raised error stands in for a full GPU.
 
 import copy
 import gc
+import threading
 import weakref
 
 import pytest
@@ -16,6 +17,7 @@ from turns.support import set_variable
 
 import seqsync
 from _split.support import Job, Net, compare, error, expecting
+from seqsync.torch._core.consistency.handshakes import Handshakes
 
 pytestmark = pytest.mark.slow
 
@@ -109,3 +111,28 @@ def _attempts():
 
 def test_a_dropped_model_or_copy_is_freed(launch):
     launch(_attempts)
+
+
+def _dropped_during_poll():
+    is_polling, has_collected = threading.Event(), threading.Event()
+
+    def slow_poll(_):
+        is_polling.set()
+        has_collected.wait(0.3)  # which runs out if the collection waits for this poll
+
+    set_variable(2)
+    gc.disable()
+    job = Job("DDP")
+    model = job.wrap(Net)
+    job.backward(error(model(job.batch(TOO_LONG)), 1), model)
+    weight = weakref.ref(job.nets[0].first.weight)
+    Handshakes.poll = slow_poll
+    assert is_polling.wait(30)
+    del job, model
+    torch.cuda.empty_cache()
+    has_collected.set()
+    assert weight() is None
+
+
+def test_a_model_is_freed_while_the_background_thread_polls_for_it(launch):
+    launch(_dropped_during_poll)

@@ -20,6 +20,7 @@ from __future__ import annotations
 import abc
 import contextlib
 import enum
+import gc
 import json
 import os
 import threading
@@ -42,6 +43,7 @@ ABSENCE_SECONDS = (
 )
 _POLL_SECONDS = 0.05
 _JOIN_SECONDS = 5.0
+_COLLECT_SECONDS = 1.0  # for a poll to end; it may wait for another rank
 _MARKER = 0x726F756E64  # tells a handshake from other all-gathers of as many numbers
 
 
@@ -228,6 +230,7 @@ class _Background:
 
     def reset(self) -> None:
         self._polled: weakref.WeakValueDictionary[int, Handshakes] = weakref.WeakValueDictionary()
+        self.polling = threading.RLock()
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -239,7 +242,8 @@ class _Background:
 
     def _run(self) -> None:
         while not self._stopped.wait(_POLL_SECONDS):
-            self._poll_all()
+            with self.polling:
+                self._poll_all()
 
     def _poll_all(self) -> None:
         for reference in self._polled.valuerefs():
@@ -257,3 +261,11 @@ class _Background:
 _background = _Background()
 _session.after_exit.append(_background.stop)
 os.register_at_fork(after_in_child=_background.reset)
+
+
+def collect_garbage() -> None:
+    """Runs Python's collector between two polls, since a poll keeps its model alive."""
+    with contextlib.ExitStack() as stack:
+        if _background.polling.acquire(timeout=_COLLECT_SECONDS):
+            stack.callback(_background.polling.release)
+        gc.collect()

@@ -12,11 +12,11 @@ If that misses a model, its memory stays in use until the next collection.
 from __future__ import annotations
 
 import functools
-import gc
 import sys
 import weakref
 
 from seqsync import _patches
+from seqsync.torch._core.consistency import handshakes
 from seqsync.torch._split import phases
 from seqsync.torch._split.calls import watched
 from seqsync.torch._split.calls.watched import WatchedModel
@@ -37,7 +37,7 @@ def _collect() -> None:
     if phases.is_background_thread() or phases.of_thread(*phases.Phase) or phases.is_in_backward():
         return
     if any(list(map(_has_new_count, watched.models()))):
-        gc.collect()
+        handshakes.collect_garbage()
 
 
 def _has_new_count(model: WatchedModel) -> bool:

@@ -12,13 +12,13 @@ freed, Python's collector is run for the rest.
 from __future__ import annotations
 
 import functools
-import gc
 import inspect
 import weakref
 from typing import Any
 
 from torch import nn
 
+from seqsync.torch._core.consistency import handshakes
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 
@@ -57,4 +57,4 @@ def _free(reference: weakref.ref[nn.Module]) -> None:
     object.__setattr__(twin, "__dict__", shared.copy())
     shared.clear()
     del twin
-    gc.collect()
+    handshakes.collect_garbage()
