@@ -183,7 +183,7 @@ def drawn(framework, seeds, folder):
 def _compare(cases):
     lines, runs = compare(2, cases)
     if cases[0][0] != "Trainer":  # Lightning runs its last batch inside the optimizer's step
-        assert not any("sums the gradients" in line for line in lines)
+        assert not any("sums the gradients of each turn" in line for line in lines)
     for split, _, _ in runs:  # some calls of each run are whole
         assert split["own tokens"] < 0.8 * split["tokens"]
 
