@@ -216,6 +216,16 @@ def lora():
     )
 
 
+def widen_log_probs(_module, _args, output):
+    """Has DPO add up its tokens in float64, with and without seqsync.
+
+    A reward is 0.1 times a difference of sums near 150. In float32, their last bit would move it
+    by 1.5e-6, which is more than `assert_same` allows.
+    """
+    if output.get("log_probs") is not None:  # older versions of TRL read the logits
+        output["log_probs"] = output["log_probs"].double()
+
+
 def with_trl(folder, added):
     import trl
 
@@ -233,10 +243,13 @@ def with_trl(folder, added):
         )  # fmt: skip
 
     def dpo(reference, peft_config=None):
-        return trl.DPOTrainer(
+        trainer = trl.DPOTrainer(
             tiny(), reference, trl.DPOConfig(folder, **common), train_dataset=pairs,
             eval_dataset=pairs, processing_class=tokenizer, peft_config=peft_config,
         )  # fmt: skip
+        if peft_config:  # its model is its own reference, so its rewards are near zero
+            trainer.model.register_forward_hook(widen_log_probs)
+        return trainer
 
     cases = {
         "padded": lambda: sft(gradient_accumulation_steps=2),
