@@ -53,11 +53,11 @@ WORKLOADS = {
 KINDS = "split", "plain", "ulysses"
 PEERS = {"plain": "the plain run", "sorted": "sorted batches", "ulysses": "Ulysses"}
 TIME_TARGETS = {
-    ("mixed", "plain"): Target(0.7, reached=1.188, spread=0.05),
+    ("mixed", "plain"): Target(0.7, reached=1.061, spread=0.05),
     ("equal", "plain"): Target(1.11, reached=1.305, spread=0.05),
     ("short", "plain"): Target(1.03, reached=1.024, spread=0.05),
-    ("mixed", "sorted"): Target(None, reached=1.565, spread=0.05),
-    ("mixed", "ulysses"): Target(None, reached=1.327, spread=0.05),
+    ("mixed", "sorted"): Target(None, reached=1.488, spread=0.05),
+    ("mixed", "ulysses"): Target(None, reached=1.164, spread=0.05),
     ("equal", "ulysses"): Target(None, reached=1.084, spread=0.05),
     ("short", "ulysses"): Target(None, reached=0.673, spread=0.05),
 }
