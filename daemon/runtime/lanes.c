@@ -73,14 +73,14 @@ static struct lane_job *queue_pop(struct queue *queue)
 }
 
 /* The scheduler may otherwise put all of them on one node of a machine's memory, and leave them
- * there. */
-static void lane_settle(uint32_t thread)
+ * there. This reads files, so the loop's thread does it: an idle lane holds no descriptor. */
+static void lane_settle(const struct lanes *lanes, uint32_t thread)
 {
     cpu_set_t processors, share;
 
     if (sched_getaffinity(0, sizeof(processors), &processors) == 0 &&
         numa_share(numa_tree_of_machine, &processors, thread, &share)) {
-        (void)pthread_setaffinity_np(pthread_self(), sizeof(share), &share);
+        (void)pthread_setaffinity_np(lanes->threads[thread].thread, sizeof(share), &share);
     }
 }
 
@@ -101,9 +101,6 @@ static void *lane_main(void *arg)
     static const char *const names[LANE_LISTS_N] = {"sums", "plans", "frees"};
 
     (void)pthread_setname_np(pthread_self(), names[lane->list]);
-    if (lane->list == LANE_SUMS) {
-        lane_settle((uint32_t)(lane - lanes->threads));
-    }
     own_list = list;
     pthread_mutex_lock(&lanes->lock);
     for (;;) {
@@ -234,6 +231,9 @@ int lanes_new(uv_loop_t *loop, uint32_t count, struct lanes **ret)
             lanes_close(lanes);
             return err_origin(r);
         }
+    }
+    for (uint32_t i = 0; i < count; i++) {
+        lane_settle(lanes, i);
     }
     *ret = lanes;
     return 0;
