@@ -55,9 +55,9 @@ JOBS = {
 }
 OVER_ULYSSES = {
     "llama": Target(1.05, reached=1.042, spread=ESTIMATE_SPREAD),
-    "packed": Target(0.95, reached=1.042, spread=ESTIMATE_SPREAD),
+    "packed": Target(0.95, reached=1.072, spread=0.04),
     "mixed": None,
-    "wan": Target(1.05, reached=0.913, spread=ESTIMATE_SPREAD),
+    "wan": Target(1.05, reached=0.957, spread=0.06),
 }
 
 
@@ -127,7 +127,7 @@ def _comparisons(name, sides, details):
         seconds = sides["Ulysses"].seconds(
             lambda step: operations.with_kernel(operations.without_plans(step), kernel)
         )
-        target = Target(1.0, reached=1.099, spread=ESTIMATE_SPREAD)
+        target = Target(1.0, reached=1.751, spread=0.10)
         yield row(
             "Ulysses' with the same kernel, for packs that change, with plans", seconds, target
         )

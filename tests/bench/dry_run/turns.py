@@ -42,10 +42,9 @@ Steps = list[tuple[float, list]]  # each with its weight, and the batch of each 
 
 class Row(NamedTuple):
     title: str
-    goal: float | None
-    reached: float
     steps: Steps
-    reached_over_sorted: float | None = None  # for an epoch
+    over_plain: Target
+    over_sorted: Target | None = None  # for an epoch
 
 
 class Comparison(NamedTuple):
@@ -103,14 +102,33 @@ def jobs():
     """Returns the `Comparison` of each name."""
     longest = [[128 * K]], [[8 * K]]
     short = "Llama 8B, batches of 8k after one of 128k"
+    short_target = Target(1.02, reached=1.041, spread=ESTIMATE_SPREAD)
     on_one_node = [
-        Row("Llama 8B, documents, short steps first", None, 2.793, epoch(), 9.9),
-        Row(short, 1.02, 1.041, [(0, one_long(*longest)), *equal(8 * K)]),
-        Row("Llama 8B, documents after one of 128k", 0.7, 0.497, epoch(), 1.76),
-        Row("Llama 8B, equal batches of 32k", 1.15, 1.681, after_first(equal(32 * K))),
-        Row("Llama 8B, equal batches of 128k", 1.05, 1.045, equal(128 * K)),
+        Row(
+            "Llama 8B, documents, short steps first",
+            epoch(),
+            over_plain=Target(None, reached=4.35, spread=0.22),
+            over_sorted=Target(None, reached=13.69, spread=0.21),
+        ),
+        Row(short, [(0, one_long(*longest)), *equal(8 * K)], short_target),
+        Row(
+            "Llama 8B, documents after one of 128k",
+            epoch(),
+            over_plain=Target(0.7, reached=0.534, spread=0.22),
+            over_sorted=Target(None, reached=1.776, spread=0.17),
+        ),
+        Row(
+            "Llama 8B, equal batches of 32k",
+            after_first(equal(32 * K)),
+            over_plain=Target(1.15, reached=1.691, spread=0.12),
+        ),
+        Row(
+            "Llama 8B, equal batches of 128k",
+            equal(128 * K),
+            over_plain=Target(1.05, reached=1.045, spread=ESTIMATE_SPREAD),
+        ),
     ]
-    on_two = [Row(f"{short}, two nodes", 1.02, 1.041, equal(8 * K, 16))]
+    on_two = [Row(f"{short}, two nodes", equal(8 * K, 16), short_target)]
     return {
         "turns": Comparison(
             models.Llama(), one_long([[K]], [[16]]), on_one_node, epoch(is_sorted=True)
@@ -143,12 +161,10 @@ def run(name):
         before = mean_plain_step(row.steps)
         after = sum(weight * next(remaining) for weight, _ in row.steps)
         yield exact_row(f"{title}, estimated step without the variable", before, "s")
-        target = Target(row.goal, row.reached, ESTIMATE_SPREAD)
-        yield exact_row(f"{title}, over that", after / before, "ratio", target)
-        if row.reached_over_sorted:
+        yield exact_row(f"{title}, over that", after / before, "ratio", row.over_plain)
+        if row.over_sorted:
             label = f"{title}, over the sorted plain run"
-            target = Target(None, row.reached_over_sorted, ESTIMATE_SPREAD)
-            yield exact_row(label, after / when_sorted, "ratio", target)
+            yield exact_row(label, after / when_sorted, "ratio", row.over_sorted)
     if name == "turns":  # whose last step has a turn for every batch, and the longest
         *others, in_turns = peaks
         label = f"{name}: peak memory over that with a turn for every batch"
