@@ -10,6 +10,7 @@ import os
 import queue
 import random
 import tempfile
+import time
 import types
 from unittest import mock
 
@@ -29,6 +30,7 @@ from _split.short import threshold
 from _split.support import PROBES, WIDTH, Net, compare, count, error, expecting
 from _split.test_drawn import seeds_from
 from seqsync.torch._split.calls import offers
+from seqsync.torch._split.short.planner import Planner
 
 pytestmark = pytest.mark.slow
 
@@ -319,6 +321,23 @@ def one_batch_is_too_long(job):
 def test_an_offered_call_keeps_its_effects_and_errors(launch):
     cases = [("DDP", effects_that_a_turn_cannot_have), ("DDP", one_batch_is_too_long)]
     launch(compare_all_lengths, cases)
+
+
+def compare_with_a_slow_plan(cases):
+    plan = Planner.plan
+
+    def plan_slowly(*args):
+        if dist.get_rank() == 0:
+            time.sleep(0.3)  # as on a busy machine
+        return plan(*args)
+
+    with mock.patch.object(Planner, "plan", plan_slowly):
+        return compare_all_lengths(cases)
+
+
+@thorough
+def test_an_offered_call_falls_back_while_a_rank_still_plans(launch):
+    launch(compare_with_a_slow_plan, [("DDP", effects_that_a_turn_cannot_have)])
 
 
 @thorough

@@ -133,6 +133,9 @@ class Request:
         self.modules = reach.modules
         # Each chooses a costlier route to the same results. A use that they miss raises an error.
         hints = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
+        # Any refusal must follow this exchange: only then can all ranks begin the call again.
+        by_rank = runtime.group.numbers(*hints)
+        self.may_read_alone, self.may_observe_logits = map(any, zip(*by_rank, strict=True))
         self._trainable = [(p, p.requires_grad) for p in _parameters_of(reach.modules)]
         # Beside a backbone, the model may have an average of it, which the script updates.
         self.unused = set(map(id, runtime.settings.module.parameters()))
@@ -143,8 +146,6 @@ class Request:
         if self.is_unknown and reach.outlet:
             raise UnsupportedError(f"it may write to a {reach.outlet}, once in each turn")
         self.state = SavedState(reach, changing, self.is_unknown and not self.has_gradients)
-        by_rank = runtime.group.numbers(*hints)
-        self.may_read_alone, self.may_observe_logits = map(any, zip(*by_rank, strict=True))
         # Ranks may validate different weights, as before DDP has given them those of rank 0.
         lends_all = not self.has_gradients
         self.frozen = FrozenWeights(
