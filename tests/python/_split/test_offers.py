@@ -10,8 +10,8 @@ import os
 import queue
 import random
 import tempfile
-import time
 import types
+from datetime import timedelta
 from unittest import mock
 
 import pytest
@@ -29,8 +29,11 @@ from _split.loops import llama
 from _split.short import threshold
 from _split.support import PROBES, WIDTH, Net, compare, count, error, expecting
 from _split.test_drawn import seeds_from
+from seqsync.torch._internals import compat
 from seqsync.torch._split.calls import offers
+from seqsync.torch._split.calls.watched import WatchedModel
 from seqsync.torch._split.short.planner import Planner
+from seqsync.torch._transport.group import Group
 
 pytestmark = pytest.mark.slow
 
@@ -324,14 +327,33 @@ def test_an_offered_call_keeps_its_effects_and_errors(launch):
 
 
 def compare_with_a_slow_plan(cases):
-    plan = Planner.plan
+    """Rank 0 plans only once rank 1 has reached its next exchange, or has ended the job."""
+    plan, numbers, abort = Planner.plan, Group.numbers, WatchedModel.abort
+    plans = 0
 
-    def plan_slowly(*args):
+    def plan_last(*args):
+        nonlocal plans
+        plans += 1
         if dist.get_rank() == 0:
-            time.sleep(0.3)  # as on a busy machine
+            compat.default_store().wait([f"past plan {plans}"], timedelta(seconds=60))
         return plan(*args)
 
-    with mock.patch.object(Planner, "plan", plan_slowly):
+    def let_rank_0_plan():
+        compat.default_store().set(f"past plan {plans}", "")
+
+    def tell_and_exchange(*args):
+        let_rank_0_plan()
+        return numbers(*args)
+
+    def abort_and_tell(*args, **kwargs):
+        abort(*args, **kwargs)
+        let_rank_0_plan()
+
+    with (
+        mock.patch.object(Planner, "plan", plan_last),
+        mock.patch.object(Group, "numbers", tell_and_exchange),
+        mock.patch.object(WatchedModel, "abort", abort_and_tell),
+    ):
         return compare_all_lengths(cases)
 
 
