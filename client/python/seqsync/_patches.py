@@ -733,12 +733,20 @@ def collective_operators(operators: Iterable[Any], notice: Callable[[Any], None]
     return library
 
 
-def group_functions(notice: Callable[[], None]) -> None:
-    """Calls `notice` before a process group is made or ended, which waits without an operator."""
+def group_functions(notice: Callable[[object], None]) -> None:
+    """Calls `notice` before a process group is made or ended, which waits without an operator.
+
+    It gets the group that ends, or something else for a new one.
+    """
+
+    def call(original: Function, first: object, *args: object, **kwargs: object) -> object:
+        notice(first)
+        return original(first, *args, **kwargs)
+
     c10d = sys.modules["torch.distributed.distributed_c10d"]
     for owner, name in (c10d, "_new_process_group_helper"), (c10d.ProcessGroup, "shutdown"):
         if hasattr(owner, name):
-            setattr(owner, name, _after(notice, getattr(owner, name)))
+            setattr(owner, name, _around(getattr(owner, name), call))
 
 
 @contextlib.contextmanager

@@ -1,5 +1,6 @@
 """Long calls that all ranks make take turns, in any wrapper or none. Other calls run whole."""
 
+import atexit
 import contextlib
 import copy
 import dataclasses
@@ -21,13 +22,14 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 from turns.support import launch as launch
+from turns.support import set_variable
 from turns.support import with_deepspeed as with_deepspeed
 from versions import has, needs
 
 import seqsync.torch
 from _split.loops import llama
 from _split.short import threshold
-from _split.support import PROBES, WIDTH, Net, compare, count, error, expecting
+from _split.support import PROBES, WIDTH, Net, compare, count, error, expecting, run
 from _split.test_drawn import seeds_from
 from seqsync.torch._internals import compat
 from seqsync.torch._split.calls import offers
@@ -748,3 +750,23 @@ def hidden_states_on_one_rank_first(job):
 @thorough
 def test_a_lone_call_does_not_change_the_hidden_states_of_later_ones(launch):
     launch(compare_all_lengths, [("DDP", hidden_states_on_one_rank_first)])
+
+
+def warnings_of_a_call_after_rank_1_has_ended(end):
+    def loop(job):
+        train(job, job.wrap())
+        model = Net()
+        if job.rank == 1:
+            end()
+            return
+        model(job.batch(80).requires_grad_()).sum().backward()
+
+    set_variable(2)
+    with threshold("0"):
+        return run(loop, "DDP").warnings
+
+
+@pytest.mark.parametrize("end", [dist.destroy_process_group, atexit._run_exitfuncs])
+def test_a_call_waits_for_no_rank_that_has_ended(launch, end):
+    (warning,), _ = launch(warnings_of_a_call_after_rank_1_has_ended, end)
+    assert "rank 1 has gone on without it" in warning

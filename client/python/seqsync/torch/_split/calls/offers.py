@@ -6,8 +6,8 @@ in the launcher's store. Once all ranks have done so, the offer is accepted. Unt
 *withdraw* its offer by a compare-and-set. So all ranks get the same answer, and none can hang.
 
 A thread of each rank posts how many collectives that rank has begun. A rank that has begun one more
-than the offering rank has passed the call. Only a rank that shows no such sign, as when it waits
-for a file, is waited for by the clock.
+than the offering rank has passed the call, and so has a rank that has ended. Only a rank that shows
+no such sign, as when it waits for a file, is waited for by the clock.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from seqsync import _waits
+from seqsync import _patches, _waits
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 
@@ -67,7 +67,7 @@ class _Offers:
         self._timeouts: deque[int] = deque(maxlen=_REMEMBERED)  # the site of each
         self._accepted: deque[str] = deque(maxlen=_REMEMBERED)
         self._posted: object = None
-        self._lock = threading.Lock()  # it is held for one write to the store
+        self._lock = threading.RLock()  # it is held for one write to the store
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -82,11 +82,19 @@ class _Offers:
         if self._thread is None and threading.main_thread().is_alive():
             self._thread = threading.Thread(target=self._run, name="seqsync offers", daemon=True)
             self._thread.start()
+            _patches.group_functions(self._note_end)
         return True
 
     def note_start(self) -> None:
         """Counts the start of a model's job, which waits for all ranks like a collective."""
         self._starts += 1
+
+    def _note_end(self, group: object) -> None:
+        """Tells the others if the default `group` ends, after which this rank comes to no call."""
+        if self._can_offer and group is not None and group is dist.group.WORLD:
+            self._starts += 1
+            with contextlib.suppress(RuntimeError):  # the store's process may have ended first
+                self._post()
 
     # Offering
 
@@ -231,6 +239,7 @@ class _Offers:
         self._stopped.set()
         if self._thread:
             self._thread.join(WAIT_SECONDS)
+            self._note_end(dist.group.WORLD)
 
 
 def _must_give_way(own: _Open, other: _Open) -> bool:

@@ -30,7 +30,7 @@ from seqsync.torch._split.turns.failures import StoppedTurn
 def install() -> None:
     """Watches for the lines that need the other ranks, for the rest of the process."""
     _patches.before_optimizer_step(_before_step)
-    _patches.group_functions(lambda: release("a change of the process groups"))
+    _patches.group_functions(lambda _: release("a change of the process groups"))
     # This runs before the jobs close, since their exit handler is older.
     atexit.register(release)
     _patches.handed_work(phases.as_part_of_pass)
