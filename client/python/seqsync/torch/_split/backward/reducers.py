@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import Node
+from torch.autograd.graph import Node, get_gradient_edge
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.algorithms.join import Join
 
@@ -42,6 +42,8 @@ _LINEAR_HOOKS = (
     powerSGD_hook.powerSGD_hook,
 )
 
+_HOOKED = "seqsync: the hooks of this DDP"  # a key in the metadata of an autograd node
+
 # A model is not watched through such a wrapper, which would average only the first of its turns.
 ddp_copies: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
@@ -57,10 +59,6 @@ class Reducer:
     is_due = False  # a call outside `no_sync` has not been averaged yet
     has_joined_ranks = False  # under DDP's `Join`, some have run out of batches
     splits_layers = True  # they may take turns inside a call that cannot
-
-    def why_unknown(self) -> str | None:
-        """Returns the reason if the wrapper has an option with which turns were never tried."""
-        return None
 
     def why_never(self) -> str | None:
         """Returns the reason if the ranks must not even meet for a call of the model."""
@@ -101,6 +99,10 @@ class Reducer:
     def unknown_hook(self) -> str | None:
         """Names a hook that takes part in the average, and may need each rank's own gradients."""
         return None
+
+    def skips_weights(self) -> bool:
+        """Returns whether the wrapper does not average the gradient of some trainable weight."""
+        return False
 
     def note_gradient(self, weight: Tensor) -> None:
         """Notes that the backward pass of a turn has reached `weight`."""
@@ -151,6 +153,21 @@ class DdpReducer(Reducer):
         self._is_arming = False
         self._stamps: list[tuple[int, int]] = []
         self._order: dict[int, int] = {}  # in which the weights get their gradients, by id
+        self._has_marked = False
+        self._mark_hooked_nodes()
+
+    def _mark_hooked_nodes(self) -> None:
+        """Marks the autograd nodes on which DDP has its hooks. Only DDP keeps them alive."""
+        if not self._has_marked and hasattr(self._ddp(), "reducer"):  # `replicate` builds it late
+            self._has_marked = True
+            with torch.inference_mode(False), torch.enable_grad():
+                for p in self.weights():
+                    _marks_of(p)[_HOOKED] = id(self)
+
+    def skips_weights(self) -> bool:
+        """A weight gets a new node if it is moved or cast, or had none while it was frozen."""
+        self._mark_hooked_nodes()
+        return any(_marks_of(p).get(_HOOKED) != id(self) for p in self.weights())
 
     def who_sums(self) -> str:
         ddp = self._ddp()
@@ -167,8 +184,11 @@ class DdpReducer(Reducer):
         if isinstance(weight, nn.Parameter):
             self._order.setdefault(id(weight), len(self._order))
 
-    def why_unknown(self) -> str | None:
+    def why_never(self) -> str | None:
         option = compat.experimental_option_of_ddp(self._ddp())
+        is_static = getattr(self._ddp(), "static_graph", False)
+        if is_static and torch.is_grad_enabled() and self.skips_weights():  # see `unarmed`
+            option = "a static graph, and weights that were moved, cast or unfrozen after it"
         return option and f"DDP has {option}"
 
     def check_ranks(self, world_size: int) -> None:
@@ -282,6 +302,12 @@ class DdpReducer(Reducer):
     def weights(self) -> list[Tensor]:
         ddp = self._ddp()
         return [p for p in ddp.parameters() if p.requires_grad] if ddp else []
+
+
+def _marks_of(weight: Tensor) -> dict[str, int]:
+    node: Any = get_gradient_edge(weight).node
+    marks: dict[str, int] = node.metadata
+    return marks
 
 
 class DeepSpeedReducer(Reducer):

@@ -43,6 +43,7 @@ class _Summary(NamedTuple):
     kind: int
     expects_wait: int
     needs_own_gradients: int
+    has_skipped_weights: int  # whose gradients DDP does not average
     has_mixed_gradients: int
     fits_whole: int
     defers_logits: int
@@ -50,8 +51,8 @@ class _Summary(NamedTuple):
 
     @classmethod
     def of(cls, row: Sequence[int]) -> _Summary:
-        size, kind, waits, needs_own, is_mixed, fits_whole, defers, *cost = row
-        return cls(size, kind, waits, needs_own, is_mixed, fits_whole, defers, Cost(*cost))
+        count = len(cls._fields) - 1
+        return cls._make([*row[:count], Cost(*row[count:])])
 
 
 def begin(
@@ -69,8 +70,6 @@ def begin(
     """
     has_gradients = torch.is_grad_enabled()
     obstacles.check_layers(module)
-    if reason := model.reducer.why_unknown():
-        raise ObstacleError(reason, Inside.NOTHING)
     if has_gradients and model.reducer.has_joined_ranks:
         model.warn_of_whole("some ranks have run out of batches, and wait in DDP's join")
         return None
@@ -164,6 +163,7 @@ def _agree(
         size,
         _kind_of(model.name_of(module), kept, autocast),
         *_needs_of_backward(state, model, module),
+        has_gradients and not model.communicates and model.reducer.skips_weights(),
         model.local_gradients.are_mixed,
         fit.fits_whole,
         fit.defers_logits,
@@ -186,9 +186,9 @@ def _agree(
     fsdp1_call = model.reducer.fsdp1_call()
     hooks = weight_hooks.on_gradients(module) if model.reducer.communicates else []
     saved = request.Request(
-        runtime, module, method, inputs, arguments, changing, state.offer, fsdp1_call, hooks
+        runtime, module, method, inputs, arguments, *earlier, state.offer, fsdp1_call, hooks
     )
-    _check_weights(model, saved)
+    _check_weights(model, saved, any(x.has_skipped_weights for x in summaries))
     saved.needs_padding = not (step and step.reads_only_loss)
     saved.limits = limits
     saved.position = fitting.position_of_call(model)
@@ -209,7 +209,7 @@ def _needs_of_backward(
     return True, needs_own or not is_averaged
 
 
-def _check_weights(model: WatchedModel, saved: request.Request) -> None:
+def _check_weights(model: WatchedModel, saved: request.Request, are_some_skipped: bool) -> None:
     """Raises unless turns can use the weights of the call. Collective."""
     if model.is_found:
         used = set(map(id, saved.weights()))
@@ -221,6 +221,9 @@ def _check_weights(model: WatchedModel, saved: request.Request) -> None:
     if saved.has_gradients and not (model.reducer.must_be_called or model.communicates):
         if frozen.differ(model.runtime, saved.trainable(), exactly=model.is_found):
             raise ObstacleError(obstacles.NEVER_AVERAGED, Inside.NOTHING)
+    # As long as the weights are equal, the script may be averaging those gradients itself.
+    if are_some_skipped and frozen.differ(model.runtime, saved.trainable(), exactly=True):
+        raise ObstacleError(obstacles.NO_LONGER_AVERAGED, Inside.NOTHING)
 
 
 def _in_turns(
@@ -237,7 +240,7 @@ def _in_turns(
         model.add_weight(p)
     is_relayed = saved.has_gradients and not retry and not any(x.expects_wait for x in summaries)
     state.move_to(Phase.RELAY if is_relayed else Phase.REPLAY)
-    sums_on_owner = any(x.needs_own_gradients for x in summaries)
+    sums_on_owner = any(x.needs_own_gradients or x.has_skipped_weights for x in summaries)
     number = retry.number if retry else model.next_number()
     return CallInTurns(state, model, saved, plan, number, sums_on_owner)
 

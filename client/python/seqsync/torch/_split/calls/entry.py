@@ -113,7 +113,7 @@ def _run_ddp(model: WatchedModel | None, call: Wrapping) -> Wrapping:
     if compat.in_backward() and (rule.is_inside_call() or not rule.may_split_recomputation(model)):
         return (yield from call)
     reducer = model.reducer
-    if not (isinstance(reducer, reducers.DdpReducer) and model.is_on()) or reducer.why_unknown():
+    if not (isinstance(reducer, reducers.DdpReducer) and model.is_on()) or reducer.why_never():
         return (yield from call)
     model.check_no_lost_batch()
     if phases.of_process(Phase.HOLDING):  # DDP's own collectives would come with its lock taken

@@ -15,6 +15,11 @@ NEVER_AVERAGED = (
     "SEQSYNC_SPLIT needs a data-parallel script; one for a single GPU needs "
     "seqsync.torch.parallelize"
 )
+NO_LONGER_AVERAGED = (
+    "DDP does not average all its gradients, also without seqsync, so the ranks' weights now "
+    "diverge. DDP skips a weight that was moved to another device, cast, replaced or unfrozen "
+    "after it was built, as by enable_model_cpu_offload. Wrap the model in DDP again after that"
+)
 
 
 class Inside(enum.IntEnum):

@@ -46,7 +46,7 @@ T = TypeVar("T")
 
 MARK = "_seqsync_watched"  # the attribute of a module that has its `WatchedModel`
 
-_MEETING_VALUES = 12  # all meetings have as many, so that ranks at different ones can tell
+_MEETING_VALUES = 13  # all meetings have as many, so that ranks at different ones can tell
 _ABSENCES = "TIMEOUT", "WORKER_LOST", "INVALID"
 
 _models: weakref.WeakValueDictionary[int, WatchedModel] = weakref.WeakValueDictionary()
