@@ -145,15 +145,15 @@ def log_records(handle: Function) -> Patch:
 
 
 @contextlib.contextmanager
-def file_writes(notice: Callable[[], None]) -> Iterator[None]:
-    """Calls `notice` before Python, `torch.save` or safetensors opens a file for writing.
+def file_writes(notice: Callable[[str], None]) -> Iterator[None]:
+    """Calls `notice(mode)` before Python, `torch.save` or safetensors opens a file for writing.
 
     An audit hook could never be removed, and would slow down every `id()` of the process.
     """
 
     def open_file(original: Function, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if not isinstance(file, int) and file != os.devnull and set(mode) & set("wax+"):
-            notice()
+            notice(mode)
         return original(file, mode, *args, **kwargs)
 
     writers = {"torch.serialization": "_open_zipfile_writer", "safetensors.torch": "serialize_file"}
@@ -162,7 +162,8 @@ def file_writes(notice: Callable[[], None]) -> Iterator[None]:
             stack.enter_context(patched(module, "open", _around(module.open, open_file)))
         for home, name in writers.items():
             if write := getattr(sys.modules.get(home), name, None):
-                stack.enter_context(patched(sys.modules[home], name, _after(notice, write)))
+                noticed = _after(functools.partial(notice, "w"), write)
+                stack.enter_context(patched(sys.modules[home], name, noticed))
         yield
 
 

@@ -262,6 +262,13 @@ def gradients_of_the_model_itself(job):
     train(job, model, lambda x, _: error(model(x), x))
 
 
+def hook_on_the_node_of_a_weight(job):
+    model = job.wrap()
+    node = torch.autograd.graph.get_gradient_edge(job.nets[0].last.bias).node
+    node.register_prehook(lambda grads: job.log.append(grads[0].norm().item()))
+    train(job, model, lambda x, _: error(model(x), x))
+
+
 def checkpoints_draw_again(job):
     """As in litgpt, the backward pass takes new numbers from the stream."""
 

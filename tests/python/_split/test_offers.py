@@ -676,6 +676,7 @@ def model_that_writes(job):
         job.log += map(float, text.getvalue().split())
         with torch.no_grad():
             model(job.batch(), file.name)
+        job.train(model, lambda x, _: error(model(x, file.name), x), steps=1)
         job.log += map(float, file.read().split())
 
 

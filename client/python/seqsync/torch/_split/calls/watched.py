@@ -359,7 +359,7 @@ class WatchedModel:
             shards = (entry.sharded for entry in compat.fsdp_parameters(self.module))
             self.hooked = weight_hooks.find(shards, with_nodes=False)
         else:
-            self.hooked = weight_hooks.find(self.weights(), not self.reducer.must_be_called)
+            self.hooked = weight_hooks.find(self.weights(), with_nodes=True)
 
     def needs_own_gradients(self) -> bool:
         """Returns whether the script may use the next call's gradients before their average."""

@@ -141,8 +141,8 @@ class Passes:
         stack = contextlib.ExitStack()
         if not self.is_own or (is_forward and self._request.has_run):
             stack.enter_context(writes.muted())
-        if is_forward and self._request.is_unknown and self._state.rewind:
-            stack.enter_context(writes.stopping_at_files())
+        if is_forward and self._state.rewind:
+            stack.enter_context(writes.stopping_at_files(not self._request.is_unknown))
         self._request.has_run |= self.is_own
         return stack
 

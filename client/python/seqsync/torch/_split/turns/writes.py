@@ -5,12 +5,14 @@
 
 Only the owner's first pass prints. The other passes still format their text, since reading a
 sharded tensor needs all ranks. A write to a file cannot be left out in this way, because the model
-may read it back. So it is an obstacle for an offered call, which then runs as the script's code.
+may read it back. So it is an obstacle, and the call then runs as the script's code. For a training
+call, only appending is one: that call needs its turns, and the file may be a kernel's cache.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import sys
 from collections.abc import Iterator
@@ -66,17 +68,19 @@ def muted() -> Iterator[None]:
                 sys.stdout = original
 
 
-def stopping_at_files() -> contextlib.AbstractContextManager[None]:
-    """Returns a block in which an offered call's pass stops before it opens a file for writing."""
+def stopping_at_files(only_appends: bool) -> contextlib.AbstractContextManager[None]:
+    """Returns a block in which a pass stops before it opens a file for writing."""
     private_names.SAVES.check()
-    return _patches.file_writes(_stop)
+    return _patches.file_writes(functools.partial(_stop, only_appends))
 
 
-def _stop() -> None:
+def _stop(only_appends: bool, mode: str) -> None:
+    if only_appends and "a" not in mode:
+        return
     call = phases.of_thread(phases.Phase.FORWARD)
-    if call and call.offer and call.rewind and not _is_writer_a_compiler():
+    if call and call.rewind and not _is_writer_a_compiler():
         call.obstacle = f"{source_line()} writes a file, and would do so in each turn"
-        call.is_obstacle_lasting = True
+        call.is_obstacle_lasting = not only_appends
         raise StoppedTurn(call.obstacle)
 
 
