@@ -75,6 +75,27 @@ def oldest_entry_is_evicted(job):
     train(job, model, loss_of)
 
 
+def state_deep_in_the_model(job):
+    """As the step caches of diffusers, which lie behind a registry, a hook and a manager."""
+
+    class Remembering(Net):
+        def forward(self, x):
+            cache = self.hooks
+            while cache.inner:
+                cache = cache.inner["cond"]
+            y = super().forward(x + cache.mean)
+            cache.mean = y.detach().mean()
+            return y
+
+    model = job.wrap(Remembering)
+    cache = innermost = types.SimpleNamespace(inner={}, mean=0.1 * job.rank)
+    for _ in range(10):
+        cache = types.SimpleNamespace(inner={"cond": cache})
+    job.nets[0].hooks = cache
+    train(job, model, lambda x, _: error(model(x), x))
+    job.log.append(innermost.mean.item())
+
+
 def attribute_with_a_graph(job):
     class Conditioned(Net):
         def forward(self, x):
@@ -462,5 +483,6 @@ FOR_DDP = (
     *(hooks_of_an_object, hook_on_rank_0, unusual_arguments, argument_cannot_be_sent),
     *(gradients_of_the_model_itself, lora_beside, two_experts, block_swapping),
     *(swapping_by_tensor_hook, swapping_by_attribute, experts_and_swapping),
-    *(experts_and_swapping_in_a_replay, oldest_entry_is_evicted),
+    *(experts_and_swapping_in_a_replay, oldest_entry_is_evicted, state_deep_in_the_model),
+    hook_on_the_node_of_a_weight,
 )

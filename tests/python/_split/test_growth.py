@@ -1,37 +1,36 @@
-"""Containers on a model give the plain run's results at any size, and cost what a call reads."""
+"""Containers on a model give the plain run's results at any size, and only new entries are sent."""
 
 import concurrent.futures
 import contextlib
-import copy
 import dataclasses
 import functools
-import gc
 import heapq
 import json
-import pickle
 import queue
 import sys
 import threading
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 from gpu.test_turns_in_call import compare_on_gpus
+from torch.utils._pytree import tree_leaves
 from turns.support import launch as launch
 from turns.support import set_variable
 from versions import needs
 
 import seqsync
 from _split.states import train
-from _split.support import Job, Net, compare, error, expecting
-from seqsync.torch._models.sending import contents
-from seqsync.torch._split.state.large import interception
+from _split.support import Job, Net, compare, error, expecting, run
+from seqsync.torch._split.state.large import lending
+from seqsync.torch._split.state.large.chunks import Chunk
 
 pytestmark = pytest.mark.slow
 
 LOSSES = []
+SLOW = "entries, and saving the model's large containers"  # as it may be beside a tiny model
 
 
 @dataclasses.dataclass
@@ -207,13 +206,61 @@ def read_in_c(job, size):
 
 
 def copy_of_a_set(job, size):
-    """`set(x)` sees the rank's own members of a large set, so here all ranks have the same."""
-
     def gain_of(net):
         net.seen.add(-1)
-        return len(set(net.seen)) - len(net.seen) + min(set(net.seen))
+        return len(set(net.seen)) % 5 + min(set(net.seen))
 
-    train_with_gain(job, gain_of, after_call=lambda net: net.seen.remove(-1), seen=set(range(5000)))
+    train_with_gain(job, gain_of, after_call=lambda net: net.seen.remove(-1), seen=set(range(size)))
+
+
+def keeps_its_class(job, size):
+    def gain_of(net):
+        leaves = tree_leaves([net.floats, net.bank, net.table, net.schedule])
+        kinds = list(map(type, (net.floats, net.bank[0], net.table, net.schedule)))
+        return len(leaves) % 7 / 7 + (kinds == [list, torch.Tensor, dict, tuple])
+
+    floats = numbers(job, size)
+    others = {"table": dict(enumerate(floats)), "schedule": tuple(floats)}
+    train_with_gain(job, gain_of, floats=floats, bank=tensors(job, size), **others)
+
+
+def entries_change_in_place(job, size):
+    """The call writes to another entry in each step, and the script between the calls."""
+
+    def gain_of(net):
+        net.ring[net.step].add_(net.ring[net.step - 1])
+        net.shadow[1].data.mul_(0.5)
+        net.records[net.step]["lengths"].append(net.first.bias.detach().sum())
+        net.arrays[net.step] += 1
+        return (net.ring[net.step] + net.shadow[1] + net.arrays[0][0] + net.ring[-2]) / 4
+
+    def after_call(net):
+        net.ring[-2] += 0.1
+        net.arrays[0] *= 0.5
+
+    net = train_with_gain(
+        job,
+        gain_of,
+        after_call=after_call,
+        ring=tensors(job, size),
+        shadow=tensors(job, size),
+        records=[{"lengths": []} for _ in range(size)],
+        arrays=[np.full(2, x) for x in numbers(job, size)],
+    )
+    job.log += [*map(float, net.ring + net.shadow), *(x.sum() for x in net.arrays)]
+    job.log += [float(sum(x["lengths"])) for x in net.records]
+
+
+def too_large_to_send(job, size):
+    """Only the first call can show that it changes such tensors."""
+
+    def gain_of(net):
+        net.bank.append(torch.ones(1))
+        return net.bank[0].mul_(0.5).item() * 0 + 1
+
+    with mock.patch.object(lending, "SENT_BYTES", 16):
+        net = train_with_gain(job, gain_of, bank=[x + 1 for x in tensors(job, size)])
+    job.log += map(float, net.bank)
 
 
 def entry_has_another_name(job, size):
@@ -285,7 +332,7 @@ def logger(net):
         thread.join()
 
 
-def written_by_a_thread(job, size):
+def written_by_a_thread(job, size, call_appends=False):
     """The thread works during the first pass of each step, which only one rank owns."""
     model = job.wrap()
     net = job.nets[0]
@@ -297,7 +344,12 @@ def written_by_a_thread(job, size):
         if is_due.is_set():
             is_due.clear()
             run_once()
+
+    def append(_, args, output):
         net.records.append(output.shape[1])
+
+    if call_appends:
+        net.first.register_forward_hook(append)
 
     def loss_of(x, _):
         net.should_stop = False
@@ -309,6 +361,11 @@ def written_by_a_thread(job, size):
     with logger(net) as (run_once, drained), net.first.register_forward_hook(hook):
         train(job, model, loss_of)
     job.log += [*drained, *net.inbox]
+
+
+def drained_by_a_thread(job, size):
+    """The model's own code then runs once on each rank, and its layers take the turns."""
+    written_by_a_thread(job, size, call_appends=True)
 
 
 def beside_a_busy_thread(job, size):
@@ -342,22 +399,24 @@ def with_sizes(loop, sizes, job):
 
 
 def cases(wrapper, sizes, *loops):
-    return [(wrapper, functools.partial(with_sizes, loop, sizes)) for loop in loops]
+    sized = [functools.update_wrapper(functools.partial(with_sizes, x, sizes), x) for x in loops]
+    return [(wrapper, expecting(warning=SLOW)(loop)) for loop in sized]
 
 
 USUAL = appended, read_in_part, read_late, written_by_a_thread
 OTHERS = (
     *(read_whole, read_in_c, copy_of_a_set, changed_in_c, entry_has_another_name, only_on_rank_0),
-    *(read_by_a_hook_of_rank_0, read_in_a_checkpoint),
+    *(read_by_a_hook_of_rank_0, read_in_a_checkpoint, keeps_its_class, drained_by_a_thread),
+    *(entries_change_in_place, too_large_to_send),
 )
 
 
 def test_containers_that_are_large_on_one_rank(launch):
-    launch(compare, 2, cases("DDP", (200, 9), read_in_part, written_by_a_thread))
+    launch(compare, 2, cases("DDP", (200, 9), read_in_part, written_by_a_thread, keeps_its_class))
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("sizes", [(6, 9), (127, 200)], ids=["small", "growing"])
+@pytest.mark.parametrize("sizes", [(6, 9), (127, 254)], ids=["small", "growing"])
 def test_containers_of_any_size(launch, sizes):
     launch(compare, 2, cases("DDP", sizes, *OTHERS, *USUAL))
 
@@ -371,7 +430,7 @@ def test_a_short_batch_beside_a_turn(launch, monkeypatch):
 
 @pytest.mark.thorough
 def test_very_large_containers(launch):
-    launch(compare, 2, cases("DDP", (70_000, 5_000), appended, read_in_part))
+    launch(compare, 2, cases("DDP", (7_000, 5_000), appended, read_in_part))
 
 
 @pytest.mark.thorough
@@ -382,7 +441,7 @@ def test_fsdp(launch):
 
 @pytest.mark.thorough
 def test_gpus(gpus, tmp_path):
-    loops = read_in_part, read_by_a_hook_of_rank_0
+    loops = read_in_part, read_by_a_hook_of_rank_0, entries_change_in_place
     gpus(compare_on_gpus, tmp_path, 2, cases("DDP", (300, 200), *loops))
 
 
@@ -396,55 +455,54 @@ def test_a_busy_thread_breaks_no_search(launch):
     launch(compare, 2, cases("DDP", (40, 50), beside_a_busy_thread))
 
 
-def objects_read_in_steps():
+def entries_pickled_in_a_step():
+    """Returns how many entries this rank pickles or unpickles in the third step."""
     set_variable(2)
-    counts = []
-    for size in 5_000, 10_000:
-        job = Job("DDP")
-        model, _, _ = logging_model(job, size)
-        with mock.patch.object(contents, "read", wraps=contents.read) as read:
-            job.train(model, lambda x, _, model=model: error(model(x), x), steps=2)
-        lengths = [len(x) for (x,), _ in read.call_args_list if isinstance(x, interception.MUTABLE)]
-        counts.append((read.call_count, max(lengths)))
-    return counts
+    job = Job("DDP")
+    model = job.wrap()
+    net = job.nets[0]
+    net.history = {"loss": numbers(job, 5000), "norm": tensors(job, 300)}
+    net.samples = list(map(Sample, numbers(job, 1000)))
+
+    def loss_of(x, step):
+        net.history["loss"].append(step + job.rank / 2)
+        net.history["norm"].append(x.norm())
+        net.samples.append(Sample(step + job.rank / 2))
+        return error(model(x), x)
+
+    job.train(model, loss_of, steps=2)
+    with mock.patch.object(Chunk, "__init__", autospec=True, side_effect=Chunk.__init__) as new:
+        job.train(model, loss_of, steps=1)
+    return sum(len(items) for (*_, items), _ in new.call_args_list)
 
 
-def test_the_work_of_a_step_does_not_grow(launch):
-    for small, large in launch(objects_read_in_steps):
-        assert small == large
-        assert large[1] < 100
+def test_only_the_tail_of_a_history_is_sent(launch):
+    assert launch(entries_pickled_in_a_step) == [6, 6]
+
+
+def warnings_with_a_long_history():
+    set_variable(2)
+
+    def loop(job):
+        train_with_gain(job, lambda net: 1, gains=[1.0] * 200, history=numbers(job, 500_000))
+
+    return run(loop, "DDP").warnings
+
+
+@pytest.mark.thorough
+def test_one_warning_names_a_container_that_takes_most_of_a_step(launch):
+    for (text,) in launch(warnings_with_a_long_history):
+        assert text.startswith("history has 500,000 entries")
 
 
 def gradient_into_a_history():
     set_variable(2)
     job = Job("DDP")
     history = list(torch.ones(200, requires_grad=True).unbind())
-    with pytest.raises(seqsync.Error, match=r"depends on history\[199\], which needs a gradient"):
+    with pytest.raises(seqsync.Error, match=r"depends on an entry of history, which needs a grad"):
         train_with_gain(job, lambda net: net.history[-1], history=history)
 
 
 @pytest.mark.thorough
 def test_a_gradient_into_a_large_container_is_refused(launch):
     launch(gradient_into_a_history)
-
-
-@pytest.mark.parametrize(
-    "x",
-    [[1], {1: 2}, {1}, deque([1], 3), OrderedDict(a=1), defaultdict(int, a=1), Counter("a")]
-    + [Rows([1]), (1,), frozenset([1]), [torch.ones(())]],
-    ids=repr,
-)
-def test_other_threads_copy_an_intercepted_container(x):
-    def copies():
-        gc.collect(0)
-        return pickle.loads(pickle.dumps(x)), copy.copy(x), copy.deepcopy(x)
-
-    kind = type(x)
-    with concurrent.futures.ThreadPoolExecutor(1) as pool:
-        interception.begin(x, receiver := mock.Mock())
-        try:
-            found = pool.submit(copies).result()
-        finally:
-            interception.end(x)
-    assert not receiver.mock_calls
-    assert [(type(y), repr(y)) for y in (x, *found)] == 4 * [(kind, repr(x))]

@@ -322,6 +322,29 @@ def one_batch_is_too_long(job):
         validate(job, model)
 
 
+@expecting(whole=True, warning="its turn has failed")
+def failure_leaves_nothing_behind(job):
+    class Caching(Net):
+        def forward(self, x):
+            hook = self.last.register_forward_hook(lambda *args: 2 * args[2])
+            if self.cache is None:
+                self.cache = types.SimpleNamespace(layer=self.first, features=self.first(x))
+            if seqsync.torch.local_part(self.cache.features).shape != x.shape:
+                raise RuntimeError("this model cannot be split")
+            y = super().forward(x + self.cache.features)
+            hook.remove()
+            return y
+
+    train(job, job.wrap())
+    teacher = frozen(job, Caching)
+    teacher.cache = None
+    validate(job, teacher)
+
+
+def test_a_failed_turn_leaves_nothing_behind(launch):
+    launch(compare_all_lengths, [("DDP", failure_leaves_nothing_behind)])
+
+
 @thorough
 def test_an_offered_call_keeps_its_effects_and_errors(launch):
     cases = [("DDP", effects_that_a_turn_cannot_have), ("DDP", one_batch_is_too_long)]

@@ -162,11 +162,6 @@ def is_compiled_in_place(module: torch.nn.Module) -> bool:
     return module._compiled_call_impl is not None
 
 
-def in_dynamo() -> bool:
-    """Whether the caller runs inside Dynamo itself, while that traces a frame on this thread."""
-    return torch._guards.TracingContext.try_get() is not None
-
-
 def graphs_compiled() -> int:
     """The number of graphs that Dynamo has compiled in this process."""
     return int(torch._dynamo.utils.counters["stats"]["unique_graphs"])

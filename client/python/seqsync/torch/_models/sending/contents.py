@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import itertools
 import operator
 import random
 import types
@@ -58,6 +59,7 @@ class AllNamesBut(Names):
 
 
 _TABLES = dict, Names
+_DROPPED_MAX = 16  # if more items leave a window, its edit replaces all
 
 
 class Key(enum.Enum):
@@ -70,6 +72,7 @@ class Items(NamedTuple):
 
     are_appended: bool  # or else they replace all
     items: list[Any]
+    dropped: int = 0  # so many of the oldest items leave, as from a sliding window
 
 
 Edit = dict[Any, Any] | Items  # the former has the new value of each changed key
@@ -171,8 +174,15 @@ def edit_between(old: Any, new: Any) -> Edit:
     if isinstance(new, dict):
         edit = {key: x for key, x in new.items() if old.get(key, Key.ABSENT) is not x}
         return edit | {key: Key.ABSENT for key in old if key not in new}
-    is_longer = len(new) >= len(old) and all(map(operator.is_, old, new))
-    return Items(is_longer, new[len(old) :] if is_longer else new)
+    for dropped in range(min(len(old), _DROPPED_MAX) or 1):
+        kept = len(old) - dropped
+        if len(new) >= kept and all(map(operator.is_, itertools.islice(old, dropped, None), new)):
+            return Items(True, new[kept:], dropped)
+    return Items(False, new)
+
+
+def is_change(edit: Edit) -> bool:
+    return edit != Items(True, []) if isinstance(edit, Items) else bool(edit)
 
 
 def ordered_edit_between(old: Any, new: Any) -> Edit:
@@ -195,6 +205,8 @@ def apply(x: Any, edit: Edit) -> None:
     if isinstance(edit, Items):
         if not edit.are_appended:
             x.clear()
+        for _ in range(min(edit.dropped, len(x))):
+            del x[0]
         (x.update if isinstance(x, set) else x.extend)(edit.items)
         return
     for key, value in edit.items():

@@ -114,6 +114,8 @@ def _packed_arguments(model: WatchedModel, module: nn.Module, inputs: Inputs) ->
         obstacle = ObstacleError(reason, Inside.NOTHING)
     if model.reducer.communicates and (reason := weight_hooks.obstacle_in_zero(module)):
         obstacle = ObstacleError(reason, Inside.NOTHING)
+    if reason := None if obstacle else obstacles.in_threads(module, model.large_caches[module]):
+        obstacle = ObstacleError(reason)
     if obstacle is None:
         try:
             return request.pack_arguments(inputs, streams.device_of(model.runtime.device))
@@ -182,7 +184,7 @@ def _agree(
         return plan
 
     state.rewind = model.rewinder() if model.can_restart() else None
-    changing = model.changing.get(module)
+    earlier = model.changing.get(module), model.large_caches[module]
     fsdp1_call = model.reducer.fsdp1_call()
     hooks = weight_hooks.on_gradients(module) if model.reducer.communicates else []
     saved = request.Request(

@@ -36,6 +36,7 @@ from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import CallState, OfferTerms, Phase
 from seqsync.torch._split.short import fitting, head, tokens
 from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.state.large.lending import LargeCache
 from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.state.saved import SavedState
 from seqsync.torch._split.turns import failures, holding, signals
@@ -248,7 +249,7 @@ class _Route:
     def _run_whole_if_it_fits(self) -> Wrapping:
         """Runs the call whole. If memory runs out, it is offered again to the late ranks."""
         restore_streams = streams.snapshot(device_of(self._module, ()))
-        saved = SavedState(Reach(self._module, self._inputs.values()), set())
+        saved = SavedState(Reach(self._module, self._inputs.values()), set(), LargeCache())
         writes = saved.unsaved_writes(self._inputs)
         try:
             return (yield from self._run_whole())

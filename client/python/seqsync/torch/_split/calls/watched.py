@@ -7,6 +7,7 @@ import functools
 import itertools
 import threading
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol, TypeVar
 
@@ -38,6 +39,7 @@ from seqsync.torch._split.short.awaiting import AwaitingCalls
 from seqsync.torch._split.short.limits import Limits
 from seqsync.torch._split.short.planner import Planner, TurnPlan
 from seqsync.torch._split.short.tokens import Sizes
+from seqsync.torch._split.state.large.lending import LargeCache
 from seqsync.torch._split.turns import failures, holding, threads
 from seqsync.torch._split.turns.hold_times import HoldTimes
 from seqsync.torch._split.turns.operands import Arithmetic
@@ -134,6 +136,7 @@ class WatchedModel:
         self.obstacles = ShownObstacles()
         self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
         self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`
+        self.large_caches: dict[nn.Module, LargeCache] = defaultdict(LargeCache)
         self.local_gradients = LocalGradients(self.weights, run.report)
         self.awaiting = AwaitingCalls()  # that have run whole
         self.others_are_in_backward = False  # and wait for that of this rank

@@ -4,7 +4,7 @@ The files:
 
     reach.py            finds a model's attributes, variables and generators
     saved.py            lends those to the other ranks, and undoes the changes of a pass
-    large/              lends large containers entry by entry
+    large/              lends large containers in chunks, and sends each chunk once
     borrowed.py         lends the large results of earlier calls only if a pass reads them
     other_threads.py    keeps what the script's other threads assign during a pass
     frozen.py           lends frozen weights that differ between the ranks

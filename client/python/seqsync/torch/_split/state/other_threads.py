@@ -1,7 +1,6 @@
 """Tells the writes of the script's other threads from those of a pass, which are undone.
 
     model.should_stop = True        # a watcher's assignment is noted, and made again after the pass
-    model.records.pop(0)            # a logger's list keeps its own contents during the pass
 
 Python reports no assignment to a variable, or to an attribute of an ordinary object. If the model
 can reach it, such a write during a pass counts as one of the pass.

@@ -9,7 +9,7 @@ container; see Note [Large containers] in large/__init__.py.
 
 Note [Missed state]
 Python cannot tell in advance what a call will read, so this search is an estimate. It follows the
-names in the bytecode, skips libraries and objects with threads, and limits the depth.
+names in the bytecode, skips libraries and objects with threads, and limits the number of objects.
 It only decides what a turn gets from its owner. Its mistakes have these effects:
 
 - An object that the call does not use is saved and lent in vain.
@@ -27,7 +27,6 @@ import argparse
 import concurrent.futures
 import dis
 import functools
-import heapq
 import io
 import queue
 import sys
@@ -49,10 +48,14 @@ from seqsync.torch._models.sending.contents import Names
 from seqsync.torch._models.sending.packing import SentLate
 from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable
 from seqsync.torch._split.state import other_threads
-from seqsync.torch._split.state.large import interception, sizes
+from seqsync.torch._split.state.large import sizes
 
-_DEPTH_MAX = 4  # attributes and items between a module or a function and an object
-_SENT_BYTES = 1 << 28  # of a tensor
+Place = tuple[str, Any]  # the path of a table, and a key
+
+SENT_BYTES = 1 << 28  # of a tensor, or of those in a large container
+_DEPTH_MAX = 100  # attributes and items between a module or a function and an object
+_OBJECTS_MAX = 20_000  # that the search visits, with some more for each module
+_OBJECTS_PER_MODULE = 16
 _WAIT_SECONDS = 600.0  # for a thread pool of the model
 
 # These attributes stay with the hooks that they stand for. transformers would add its own again.
@@ -72,20 +75,22 @@ _MACHINES = concurrent.futures.Executor, threading.Thread, torch.Stream, torch.c
 class Reach:
     """Collects the objects that `module` and the `others`, such as its arguments, refer to.
 
-    The containers at the paths `entered` are searched at any size.
+    The containers at the paths `as_large` count as large at any size.
     """
 
     def __init__(
-        self, module: nn.Module, others: Iterable[object] = (), entered: Collection[str] = ()
+        self, module: nn.Module, others: Iterable[object] = (), as_large: Collection[str] = ()
     ) -> None:
-        self.large: dict[str, Any] = {}  # the containers that are lent entry by entry, by path
-        self.places: dict[str, tuple[str, Any]] = {}  # the table and the key of those in a table
+        self.large: dict[str, Any] = {}  # the containers that are lent in chunks, by path
+        self.places: dict[str, list[Place]] = {}  # at which each of those is, by its path
+        self.shapes: dict[str, object] = {}  # see `_add_table`
+        self.shared: dict[str, Any] = {}  # the containers that another thread uses too, by path
         self.objects: dict[str, Any] = {}  # by path
         self.scalars: dict[str, dict[Any, Any]] = {}  # by the path of their table, and their key
-        self.data: dict[tuple[str, Any], Any] = {}  # the other values that can be sent, likewise
-        self.with_objects: dict[tuple[str, Any], Any] = {}  # containers that are no data, likewise
+        self.data: dict[Place, Any] = {}  # the other values that can be sent, likewise
         self.unsent: dict[str, Tensor] = {}  # the tensors that are too large to send, by path
         self.outlet: str | None = None  # describes a file or a queue, whose writes would last
+        self.unvisited: str | None = None  # the path at which the search has met its limit
         self.modules: list[nn.Module] = []
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
         self._machines: list[object] = []  # objects that move weights in the background
@@ -94,19 +99,20 @@ class Reach:
         self._packages: set[str] = set()  # that define its modules
         self._tables: dict[int, tuple[str, Names, set[str]]] = {}  # by the id of their owner
         self._names: set[str] = set()  # that the code found so far reads as attributes
+        self._names_in_calls: set[str] = set()  # the same, without those of constructors
         self._pending: deque[tuple[str, Any, int]] = deque()
-        self._entered = set(entered)
-        self._bound: set[int] = set()  # the ids of the objects whose built-in methods were found
-        self._uses_heapq = False
-        self.of_threads: set[str | int] = set()  # the names and ids that other threads use
-        for thread in other_threads.of_script():
-            self._add_thread(thread)
+        self._objects_left = _OBJECTS_MAX
+        self._as_large = as_large
+        self._paths_of_large: dict[int, str] = {}  # by id
+        self._of_threads = uses_of_threads()
+        self._attributes_of_threads: dict[str, str] = {}  # their names, by path
         self._add_sharded_weights(module)
         self._add_modules("", module)
         self._pending.extend((f"argument {i}", x, 0) for i, x in enumerate(others))
         self._search()
-        self._enter_unwatchable()
-        self._search()
+        for path, name in self._attributes_of_threads.items():
+            if name not in self._names_in_calls:  # so only that thread and the script use it
+                del self.shared[path], self.large[path]
 
     def _search(self) -> None:
         while self._pending:
@@ -115,54 +121,34 @@ class Reach:
             for path, table, names in list(self._tables.values()):
                 self._add_names(path, table, names | self._named_attributes(table))
 
-    def _enter_unwatchable(self) -> None:
-        """Enters the large containers that a function in C may change without their class."""
-        for path, x in list(self.large.items()):
-            if id(x) in self._bound or (self._uses_heapq and isinstance(x, list | dict)):
-                del self.large[path]
-                self._entered.add(path)
-                self._seen.discard(id(x))
-                place = self.places.pop(path, None)
-                if place and _can_be_sent(x):
-                    self._add_data(*place, x)
-                else:
-                    self._pending.append((path, x, 1))
-
-    def _add_thread(self, thread: threading.Thread) -> None:
-        """Notes what another thread uses. Its containers count as large, and so stay its own."""
-        other_threads.watch_assignments()
-        pending = other_threads.work_of(thread)
-        while pending:
-            x = pending.pop()
-            if id(x) in self.of_threads:
-                continue
-            if type(x) is types.MethodType:
-                pending += [x.__func__, *self._named_by(x.__func__, vars(type(x.__self__)))]
-                continue
-            self.of_threads.add(id(x))
-            if type(x) is functools.partial:
-                pending += [x.func, *x.args, *x.keywords.values()]
-            elif type(x) is types.FunctionType and self._is_of_script(str(x.__module__)):
-                self.of_threads.update(_names_in(x.__code__)[1])
-                pending += self._named_by(x, x.__globals__)
-                pending += [y for cell in x.__closure__ or () for y in contents.read(cell).values()]
-
-    @staticmethod
-    def _named_by(function: object, table: Any) -> list[Any]:
-        names = _names_in(function.__code__) if type(function) is types.FunctionType else ()
-        return [table.get(name) for each in names for name in each]
-
-    def _is_large(self, path: str, key: object, x: object) -> bool:
-        if not issubclass(type(x), CONTAINERS) or path in self._entered:
+    def _add_if_large(self, path: str, x: object, place: Place | None = None) -> bool:
+        """Adds `x` without entering it, if it is large or another thread may be changing it."""
+        if not issubclass(type(x), CONTAINERS):
             return False
-        if type(key) is str and key in self.of_threads:
-            self.of_threads.add(id(x))
-        return sizes.is_large(x, id(x) in self.of_threads and isinstance(x, interception.MUTABLE))
+        name = place[1] if place and type(place[1]) is str else ""
+        is_shared = isinstance(x, sizes.MUTABLE) and not self._of_threads.isdisjoint([name, id(x)])
+        if id(x) not in self._paths_of_large:
+            if is_shared or path in self._as_large:
+                is_large = id(x) not in self._seen and sizes.can_be_copied(x)
+            else:
+                is_large = sizes.is_large(x) and not sizes.has_large_values(x)
+            if not is_large:
+                return False
+            self.large[path] = x
+            self.shapes[path] = "large"
+            self._paths_of_large[id(x)] = path
+            if is_shared:
+                self.shared[path] = x
+            if is_shared and place and self._has_attributes(place[0]):
+                self._attributes_of_threads[path] = name
+        if place and not is_shared:
+            self.places.setdefault(self._paths_of_large[id(x)], []).append(place)
+        return True
 
-    @functools.cached_property
-    def ids_of_data(self) -> set[int]:
-        """Holds the ids of all that is in `data`, once the large containers have left that."""
-        return {id(inner) for x in self.data.values() for _, inner in mutables_in("", x)}
+    def _has_attributes(self, path: str) -> bool:
+        """Returns whether the table at `path` has all attributes of a module or another object."""
+        table = self.objects[path]
+        return id(table) in self._seen_modules or (isinstance(table, Names) and table.names is None)
 
     def names_any(self, *attributes: str) -> bool:
         """Returns whether the script's code that was found names one of these `attributes`."""
@@ -207,6 +193,7 @@ class Reach:
         self._seen.update(id(module) for _, module in found)
         for path, module in found:
             self.modules.append(module)
+            self._objects_left += _OBJECTS_PER_MODULE
             self._add_weights(path, module)
             attributes = vars(module)
             table = _attributes_of(module)
@@ -227,6 +214,11 @@ class Reach:
                 self._add_class(type(module))
 
     def _add_table(self, path: str, table: Any, values: dict[Any, Any], depth: int) -> None:
+        """Adds the `values` of a dict, or the attributes of an object.
+
+        Only the attributes of the objects that all ranks have can be lent one by one. So the ranks
+        compare the `shapes` of containers with objects, and lend a differing one as a large one.
+        """
         self.objects[path] = table
         scalars = self.scalars.setdefault(path, {})
         for position, (key, x) in enumerate(values.items()):
@@ -234,16 +226,15 @@ class Reach:
                 self._pending.append((f"{path}[{position}]", x, depth + 1))
             elif type(x) in SCALARS:
                 scalars[key] = x
-            elif self._is_large(f"{path}.{key}", key, x):
-                self.large[f"{path}.{key}"] = x
-                self.places[f"{path}.{key}"] = path, key
+            elif self._add_if_large(f"{path}.{key}", x, (path, key)):
+                continue
             elif _can_be_sent(x):
                 self._add_data(path, key, x)
             elif type(x) is Tensor and is_data(x):
                 self.unsent[f"{path}.{key}"] = x
             else:
-                if issubclass(type(x), CONTAINERS) and sizes.is_large(x, at_any_size=True):
-                    self.with_objects[path, key] = x
+                if sizes.can_be_copied(x):
+                    self.shapes[f"{path}.{key}"] = _shape_of(x)
                 self._pending.append((f"{path}.{key}", x, depth + 1))
 
     def _add_data(self, path: str, key: object, x: object) -> None:
@@ -271,8 +262,16 @@ class Reach:
         if issubclass(kind, type):
             self._add_class(x)
             return
-        if depth > _DEPTH_MAX or issubclass(kind, Tensor):
+        if issubclass(kind, Tensor) or self._add_if_large(path, x):
             return
+        if depth > _DEPTH_MAX or not self._objects_left:
+            self.unvisited = self.unvisited or path
+            return
+        self._objects_left -= 1
+        self._enter(path, x, depth)
+
+    def _enter(self, path: str, x: Any, depth: int) -> None:
+        kind: Any = type(x)
         self._seen.add(id(x))
         self.outlet = self.outlet or _describe_outlet(path, x)
         if objects.is_function(x):
@@ -282,20 +281,14 @@ class Reach:
         elif issubclass(kind, CONTAINERS):
             self._add_container(path, x, depth)
         elif kind is types.ModuleType:
-            self._uses_heapq |= x is heapq
             if self._is_of_script(x.__name__):
                 self._restricted(x.__name__, x)
         elif kind is types.BuiltinMethodType:  # such as `taken.append`
-            self._bound.add(id(x.__self__))
-            self._uses_heapq |= x is vars(heapq).get(x.__name__)
             self._pending.append((path, x.__self__, depth))
         elif kind is threading.local or (objects.is_plain(kind) and hasattr(x, "__dict__")):
             self._add_object(path, x, depth)
 
     def _add_container(self, path: str, x: Any, depth: int) -> None:
-        if self._is_large(path, None, x):
-            self.large[path] = x
-            return
         if isinstance(x, dict):
             self._add_table(path, x, contents.read(x), depth)
             return
@@ -346,6 +339,8 @@ class Reach:
             self._push(path, enumerate(filter(callable, values)), 0)
             return
         self._names |= attributes
+        if function.__name__ != "__init__":
+            self._names_in_calls |= attributes
         if variables and vars(sys.modules.get(home, sys)) is function.__globals__:
             self._restricted(home, sys.modules[home]).update(variables)
         self._push(path, enumerate(function.__defaults__ or ()), 0)
@@ -355,16 +350,7 @@ class Reach:
                 self._add_table(f"{path}.{name}", cell, contents.read(cell), 0)
 
     def _is_of_script(self, module_name: str) -> bool:
-        """Returns whether the variables of a Python module are searched.
-
-        Those of an installed package are only if it defines a module of the model. See Note [Missed
-        state].
-        """
-        package = _packages.package_of(module_name)
-        if package in _LIBRARIES and package != "__main__":
-            return False
-        file = str(getattr(sys.modules.get(module_name), "__file__", ""))
-        return package in self._packages or not _packages.is_installed(file)
+        return _is_of_script(module_name, self._packages)
 
     def _restricted(self, path: str, owner: object) -> set[str]:
         """Adds a table with only those attributes of `owner` that the code names."""
@@ -397,6 +383,65 @@ class Reach:
         self._add_table(path, table, methods, 0)
 
 
+def _is_of_script(module_name: str, packages_of_model: Collection[str] = ()) -> bool:
+    """Returns whether the variables of a Python module are searched.
+
+    Those of an installed package are only if it defines a module of the model. See Note [Missed
+    state].
+    """
+    package = _packages.package_of(module_name)
+    if package in _LIBRARIES and package != "__main__":
+        return False
+    file = str(getattr(sys.modules.get(module_name), "__file__", ""))
+    return package in packages_of_model or not _packages.is_installed(file)
+
+
+def is_function_of_script(x: object) -> bool:
+    while isinstance(x, functools.partial | types.MethodType):
+        x = x.func if isinstance(x, functools.partial) else x.__func__
+    return isinstance(x, types.FunctionType) and _is_of_script(str(x.__globals__.get("__name__")))
+
+
+def uses_of_threads() -> set[str | int]:
+    """Returns the names of attributes and the ids of objects that the script's threads use."""
+    pending = []
+    for thread in other_threads.of_script():
+        other_threads.watch_assignments()
+        pending += other_threads.work_of(thread)
+    ids: set[int] = set()
+    names: set[str] = set()
+    while pending:
+        x = pending.pop()
+        if id(x) in ids:
+            continue
+        if type(x) is types.MethodType:
+            pending += [x.__func__, *_named_by(x.__func__, vars(type(x.__self__)))]
+            continue
+        ids.add(id(x))
+        if type(x) is functools.partial:
+            pending += [x.func, *x.args, *x.keywords.values()]
+        elif is_function_of_script(x):
+            names.update(_names_in(x.__code__)[1])
+            pending += _named_by(x, x.__globals__)
+            pending += [y for cell in x.__closure__ or () for y in contents.read(cell).values()]
+    return {*names, *ids} if names else set()  # a thread of a library has only its own objects
+
+
+def _named_by(function: object, table: Any) -> list[Any]:
+    names = _names_in(function.__code__) if type(function) is types.FunctionType else ()
+    return [table.get(name) for each in names for name in each]
+
+
+def shown(path: str) -> str:
+    """Returns a path as the user would write it."""
+    return path.removeprefix("function ").replace(" buffers", "").lstrip(".")
+
+
+def _shape_of(x: Any) -> object:
+    keys = list(x) if isinstance(x, dict) else []
+    return len(x), [key for key in keys if isinstance(key, str | int)]
+
+
 def _attributes_of(module: nn.Module) -> dict[str, Any] | Names:
     """Returns the attributes of `module`, without those that FSDP1 keeps for this rank."""
     if fsdp1.is_unit(module):
@@ -405,21 +450,23 @@ def _attributes_of(module: nn.Module) -> dict[str, Any] | Names:
     return contents.AllNamesBut(module, views) if views else vars(module)
 
 
-def mutables_in(path: str, x: Any, depth: int = 0) -> Iterator[tuple[str, Any]]:
+def mutables_in(path: str, x: Any) -> Iterator[tuple[str, Any]]:
     """Yields `x` and the objects inside it, if they can change. A copy of `x` has equal paths."""
-    if type(x) in SCALARS or depth > _DEPTH_MAX or callable(x):
-        return
-    if isinstance(x, contents.OPAQUE):
-        yield path, x
-        return
-    if not isinstance(x, CONTAINERS):
-        if not (objects.is_plain(type(x)) and hasattr(x, "__dict__")):  # type: ignore[arg-type]
-            return
-        x = vars(x)
-    if not isinstance(x, tuple | frozenset):
-        yield path, x
-    for position, item in _items(x):
-        yield from mutables_in(f"{path}[{position}]", item, depth + 1)
+    seen = set()
+    pending = deque([(path, x, 0)])
+    while pending:
+        path, x, depth = pending.popleft()
+        if id(x) in seen or depth > _DEPTH_MAX or callable(x):
+            continue
+        seen.add(id(x))
+        if not isinstance(x, (*contents.OPAQUE, *CONTAINERS)):
+            if not (objects.is_plain(type(x)) and hasattr(x, "__dict__")):  # type: ignore[arg-type]
+                continue
+            x = vars(x)
+        if not isinstance(x, tuple | frozenset):
+            yield path, x
+        inner = ((i, item) for i, item in _items(x) if type(item) not in SCALARS)
+        pending.extend((f"{path}[{i}]", item, depth + 1) for i, item in inner)
 
 
 def _items(x: object) -> Iterable[tuple[int, Any]]:
@@ -442,9 +489,9 @@ def _describe_outlet(path: str, x: Any) -> str | None:
 
 def _can_be_sent(x: Any) -> bool:
     if isinstance(x, Tensor | np.ndarray):
-        return is_data(x) and (isinstance(x, SentLate) or x.nbytes <= _SENT_BYTES)
+        return is_data(x) and (isinstance(x, SentLate) or x.nbytes <= SENT_BYTES)
     if isinstance(x, CONTAINERS):
-        return is_data(x)
+        return not (sizes.has_large_values(x) and sizes.can_be_copied(x)) and is_data(x)
     return not callable(x) and is_data(x)
 
 

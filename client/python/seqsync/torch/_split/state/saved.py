@@ -13,7 +13,6 @@ See Note [Lending state] in _models/sending/snapshot.py.
 from __future__ import annotations
 
 import contextlib
-import functools
 import pickle
 import weakref
 import zlib
@@ -34,9 +33,16 @@ from seqsync.torch._models.sending.packing import SentLate, pack
 from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, Swap, View
 from seqsync.torch._models.sending.values import stable_copy
 from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.tensor import Sharded
 from seqsync.torch._split.state import other_threads, weight_access
-from seqsync.torch._split.state.large.lending import LENT, Catalog, LargeState
-from seqsync.torch._split.state.reach import LASTING, Reach, mutables_in
+from seqsync.torch._split.state.large.lending import LargeCache, LargeState
+from seqsync.torch._split.state.reach import (
+    LASTING,
+    Reach,
+    is_function_of_script,
+    mutables_in,
+    shown,
+)
 from seqsync.torch._split.turns.failures import CannotUndoError
 from seqsync.torch._transport.group import Group
 
@@ -54,7 +60,7 @@ class Lent(NamedTuple):
     keys: dict[str, list[Any]]  # all that those tables have
     generators: View
     with_graph: list[tuple[str, Any]]  # those that need a gradient or are lazy, by table and key
-    large: Catalog
+    owner: int
 
 
 class SavedState:
@@ -63,10 +69,13 @@ class SavedState:
     Args:
         reach: Where the state is.
         changing: What the method of that name has returned last. None at a model's first call.
+        cache: What earlier calls have left for the large containers.
         may_decode: Whether the call may fill a KV cache in the model, unlike earlier calls.
     """
 
-    def __init__(self, reach: Reach, changing: set[str] | None, may_decode: bool = False) -> None:
+    def __init__(
+        self, reach: Reach, changing: set[str] | None, cache: LargeCache, may_decode: bool = False
+    ) -> None:
         self._reach = reach
         self._may_decode = may_decode
         self.objects: dict[str, Any] = {}  # that are saved at the call, by path
@@ -78,6 +87,10 @@ class SavedState:
                 self.objects[path] = x
             elif isinstance(x, Tensor) and _is_copied(x, weights, True):
                 self._constants[path] = x
+        self.large = LargeState(reach, cache, self.objects.values())
+        for path, x in self.large.unsent.items():
+            if _is_copied(x, weights, True):
+                (self.objects if path in (changing or ()) else self._constants)[path] = x
         if may_decode:
             self._constants |= {
                 k: x for k, x in reach.unsent.items() if _is_copied(x, weights, True)
@@ -91,8 +104,6 @@ class SavedState:
         for path, x in self._snapshot.containers.items():
             if type(x) is contents.AllNamesBut:
                 self._paths[id(x.table())] = path
-        save = functools.partial(_save_entry, self._snapshot, self.objects, weights, set())
-        self.large = LargeState(reach, changing or set(), save)
         self._on_host = self._host_copies(is_first_call=changing is None)
 
     def _host_copies(self, is_first_call: bool) -> dict[str, Tensor]:
@@ -100,6 +111,8 @@ class SavedState:
         if not (is_first_call or self._may_decode):
             return {}
         copied = {path: x for path, x in self._constants.items() if _may_be_statistic(x)}
+        if torch.cuda.is_initialized():  # a large container in host memory may be a data set
+            copied = {k: x for k, x in copied.items() if x.is_cuda or k not in self.large.unsent}
         size = sum(x.nbytes for x in copied.values())
         if self._may_decode and size > _COPIED_CONSTANT_BYTES:
             raise UnsupportedError(
@@ -124,6 +137,7 @@ class SavedState:
     def restore(self) -> None:
         """Undoes what a failed call outside a turn has done to the saved objects."""
         self._snapshot.load({}, changed=self._snapshot.changes())
+        self.large.restore()
 
     def _add_weights(self, changing: set[str]) -> None:
         """Saves the weights that calls are known to change, and watches the others.
@@ -156,10 +170,10 @@ class SavedState:
         data = {place: stable_copy(x, copies) for place, x in reach.data.items()}
         always_sent = set(with_graph)
         digests.update(self._descriptions({k: x for k, x in data.items() if k not in always_sent}))
-        digests.update(self.large.digests())
+        digests.update(self.large.digests(group.rank))
         digests.update({path: _digest(state) for path, state in generators.items()})
         places = snapshot.differing(group, digests).union(with_graph)
-        catalog = self.large.catalog(places, with_graph)
+        self.large.exchange(group, places)
 
         values = {path: scalars[path] for path in scalars if path in places}
         for place in places:
@@ -169,7 +183,7 @@ class SavedState:
         keys = {path: list(filter(_is_name, self._snapshot.saved[path])) for path in values}
         generators = {path: state for path, state in generators.items() if path in places}
         self._let_go_of(with_graph)
-        return Lent(values, keys, generators, with_graph, catalog)
+        return Lent(values, keys, generators, with_graph, group.rank)
 
     def _descriptions(self, data: dict[tuple[str, Any], Any]) -> dict[tuple[str, Any], str]:
         """Returns a text for each mutable value, by which the ranks compare it.
@@ -230,16 +244,17 @@ class SavedState:
                 else:
                     table[key] = own_device.restored(value, device)
                 new_objects |= inside
-        for (path, key), x in self.large.borrow(lent.large, is_own, device).items():
+        large_view, replaced, new_containers = self.large.view_of(lent.owner, is_own, device)
+        for (path, key), x in replaced.items():
             if path in self._snapshot.containers:
                 view.setdefault(path, dict(self._snapshot.saved[path]))[key] = x
-        return view, {k: x for k, x in new_objects.items() if not contents.is_opaque(x)}
+        new_containers |= {k: x for k, x in new_objects.items() if not contents.is_opaque(x)}
+        return view | large_view, new_containers
 
     def _own_keys(self, path: str) -> list[Any]:
         """Returns the keys of a table whose values could have been sent."""
         data = (key for key in self._snapshot.saved[path] if (path, key) in self._reach.data)
-        large = {key for table, key in self._reach.places.values() if table == path}
-        large -= self._reach.of_threads  # which would miss them
+        large = (key for x in self._reach.places.values() for table, key in x if table == path)
         return [*self._reach.scalars.get(path, ()), *data, *large]
 
     # The passes
@@ -253,25 +268,36 @@ class SavedState:
         """
         writes = {path: compat.write_count(x) for path, x in self._constants.items()}
         writes |= {path: compat.write_count(p) for path, p in self._weights.items()}
+        view, large_view = self._divided(view)
+        end: View = {}
         edits: Edits = {}
         assignments: list[other_threads.Assignment] = []
+        has_failed = False
 
         def collect_edits(swap: Swap) -> None:
             self._keep_assignments(assignments, view, swap)
             for path, edit in self._snapshot.edits(view, swap.end).items():
                 start = self._snapshot.contents_in(view, path)
-                if result := self._without_own_work(path, start, edit, swap):
+                if result := self._without_own_work(path, start, edit, swap, has_failed):
                     edits[path] = result
+            end.update(swap.end)
 
         installed = self._snapshot.installed(view, with_opaque, before_undo=collect_edits)
+        large = self.large.installed(large_view, with_opaque, end, edits)
         with other_threads.held_back(), installed as swap, other_threads.noting(assignments):
-            with self.large.lent(), weight_access.following(self._weights.values()) as data_writes:
+            with large, weight_access.following(self._weights.values()) as data_writes:
                 try:
-                    yield swap.end, edits
+                    yield end, edits
                 except Exception:  # after which the call may begin again
+                    has_failed = True
                     self._check_constants(writes, data_writes, swap.own)
                     raise
             self._check_constants(writes, data_writes, swap.own)
+
+    def _divided(self, view: View) -> tuple[View, View]:
+        """Returns `view` without the large containers and their entries, and the rest of it."""
+        large = {path: x for path, x in view.items() if path in self.large.snapshot.saved}
+        return {path: x for path, x in view.items() if path not in large}, large
 
     def _keep_assignments(
         self, assignments: list[other_threads.Assignment], view: View, swap: Swap
@@ -290,29 +316,39 @@ class SavedState:
 
     def to_keep(self, end: View) -> View:
         """Returns what `keep` needs. The containers would keep the shards of the pass alive."""
-        return {path: end[path] for path in self._snapshot.opaque if path in end}
+        paths = *self._snapshot.opaque, *self.large.snapshot.opaque
+        return {path: end[path] for path in paths if path in end}
 
     def keep(self, end: View) -> None:
         """Gives the script's tensors and generators their values at the `end` of its own pass."""
+        end, large_end = self._divided(end)
         self._snapshot.load(end)
+        self.large.snapshot.load(large_end)
         self._on_host = {}
         self.weights.begin(excluded=self._snapshot.opaque)
 
-    def _without_own_work(self, path: str, start: Any, edit: Edit, swap: Swap) -> Edit | None:
+    def target(self, path: str) -> Any:
+        """Returns the script's container that gets the changes which a pass has made at `path`."""
+        return self.objects.get(path, self.large.snapshot.containers.get(path))
+
+    def _without_own_work(
+        self, path: str, start: Any, edit: Edit, swap: Swap, has_failed: bool
+    ) -> Edit | None:
         """Returns the part of `edit` that is a result of the call. The rest stays on this rank."""
-        is_lent = path.startswith(LENT)  # so the change is not in this rank's own container
+
+        def is_own(x: object) -> bool:
+            # A failed pass has had no chance to remove the hooks that it has added for itself.
+            return _is_own_work(x) and not (has_failed and is_function_of_script(x))
+
         if isinstance(edit, contents.Items):
-            is_result = is_lent or not any(map(_is_own_work, (*start, *edit.items)))
-            if is_result:
-                return edit if edit.items or not edit.are_appended else None
+            if not any(map(is_own, (*start, *edit.items))):
+                return edit if contents.is_change(edit) else None
             lasting: Edit = edit
-        elif is_lent:
-            return edit
         else:
             lasting = {
                 key: x
                 for key, x in edit.items()
-                if str(key).startswith(LASTING) or _is_own_work(x) or _is_own_work(start.get(key))
+                if str(key).startswith(LASTING) or is_own(x) or is_own(start.get(key))
             }
         for view in (swap.own, swap.end):
             view.setdefault(path, self._snapshot.saved[path].copy())
@@ -329,15 +365,12 @@ class SavedState:
     # Weights and large tensors
 
     def changing(self) -> set[str]:
-        """Returns the paths of the weights and large tensors that are copied.
-
-        It adds the notes on large containers, which the next call needs too.
-        """
+        """Returns the paths of the weights and large tensors that are copied."""
         tensors = {path: x for path, x in self._snapshot.opaque.items() if isinstance(x, Tensor)}
-        return self.large.notes() | {
+        return {
             path
             for path, x in tensors.items()
-            if x.numel() > _COPIED_ELEMENTS or isinstance(x, nn.Parameter)
+            if x.numel() > _COPIED_ELEMENTS or type(x) is nn.Parameter or path in self.large.unsent
         }
 
     def _check_constants(
@@ -363,34 +396,16 @@ class SavedState:
                     self._snapshot.add(path, tensors.pop(path), present[path])
 
 
-def _save_entry(
-    saved: StateSnapshot,
-    targets: dict[str, Any],
-    weights: set[int],
-    known: set[int],
-    path: str,
-    x: object,
-    target: object,
-) -> None:
-    """Adds `x` to a snapshot when a pass first gets it, unless its id is among the `known` ones."""
-    if not known:
-        known.update(map(id, targets.values()))
-    if id(x) not in known and (not contents.is_opaque(x) or _is_copied(x, weights, True)):
-        known.add(id(x))
-        saved.add(path, x, contents.read(x))
-        targets[path] = target
-
-
 def _cannot_undo(path: str, is_weight: bool) -> UnsupportedError:
     if is_weight:
         assert running.turn
         return CannotUndoError(
-            f"a pass of the call at {running.turn.line} has changed the weight {_shown(path)}, and "
+            f"a pass of the call at {running.turn.line} has changed the weight {shown(path)}, and "
             "would do so once for each batch of the group; change it before the call or after "
             "backward()"
         )
     return CannotUndoError(
-        f"the model has changed {_shown(path)} in place, which has over {_COPIED_ELEMENTS} "
+        f"the model has changed {shown(path)} in place, which has over {_COPIED_ELEMENTS} "
         "elements and was constant so far, so that change cannot be undone on the ranks that have "
         "another batch; assign a new tensor instead"
     )
@@ -398,10 +413,6 @@ def _cannot_undo(path: str, is_weight: bool) -> UnsupportedError:
 
 def _stamp(x: Tensor) -> tuple[int, int]:
     return compat.write_count(x), x.data_ptr()
-
-
-def _shown(path: str) -> str:
-    return path.removeprefix("function ").replace(" buffers", "").lstrip(".")
 
 
 def _is_name(key: object) -> bool:
@@ -461,6 +472,8 @@ def _is_own_work(value: object) -> bool:
         packed = pack(value, "a value")
     except UnsupportedError:
         return True
+    if Sharded in map(type, packed.tensors):  # such as a cache that knows its module
+        return False
     return any(
         isinstance(x, nn.Module | nn.Parameter) for x in (*packed.tensors, *packed.references)
     )

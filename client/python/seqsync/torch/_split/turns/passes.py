@@ -44,7 +44,6 @@ from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.tokens import sizes_of
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers, LateWrite
-from seqsync.torch._split.state.large.lending import Lender
 from seqsync.torch._split.turns import new_memory, writes
 from seqsync.torch._split.turns.operands import Operands
 from seqsync.torch._split.turns.request import Derivative, Request, containers_in
@@ -111,9 +110,6 @@ class Passes:
         """Surrounds either pass, with the weights as the owner had them at its call."""
         request = self._request
         self._put_weights_in_place()
-        group = self._runtime.group if self._all_take_part else None
-        timeout = self._runtime.jobs.current.session.step_timeout
-        request.state.large.lender = Lender(self.owner, group, timeout)
         options = (
             self.is_split,
             request.needs_padding,
@@ -538,7 +534,7 @@ class Passes:
         """Makes the changes of the owner's pass to the objects of its script."""
         request = self._request
         for path, edit in sorted(edits.items()):
-            target = request.argument_containers.get(path, request.state.objects.get(path))
+            target = request.argument_containers.get(path, request.state.target(path))
             if target is not None:
                 contents.apply(target, edit)
 

@@ -6,6 +6,7 @@ import contextlib
 import copy
 import io
 import types
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -13,11 +14,11 @@ import torch
 from torch import Tensor, nn
 
 from seqsync import _packages
-from seqsync.errors import UnsupportedError
+from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.sending import contents, own_device
+from seqsync.torch._models.sending import contents, own_device, snapshot
 from seqsync.torch._models.sending.packing import Packed, StandIn, broadcast, is_dense, pack
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
 from seqsync.torch._split.backward.gradients import Grads
@@ -27,8 +28,8 @@ from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import OfferTerms
 from seqsync.torch._split.short.limits import Limits
 from seqsync.torch._split.state.frozen import FrozenWeights
-from seqsync.torch._split.state.large.lending import read_whole
-from seqsync.torch._split.state.reach import Reach, mutables_in
+from seqsync.torch._split.state.large.lending import LargeCache
+from seqsync.torch._split.state.reach import Reach, mutables_in, shown
 from seqsync.torch._split.state.saved import SavedState
 from seqsync.torch._split.turns.threads import Surroundings
 from seqsync.torch._transport.memory import Download
@@ -95,6 +96,7 @@ class Request:
         inputs: The script's arguments.
         arguments: The result of `pack_arguments`.
         changing: See `SavedState`.
+        cache: Likewise.
         offer: The terms of an offered call.
         fsdp1_call: What its turns need, if the call is inside FSDP1.
         weight_hooks: Those that run in the turns, and so need the owner's variables too.
@@ -108,6 +110,7 @@ class Request:
         inputs: Inputs,
         arguments: Packed,
         changing: set[str] | None,
+        cache: LargeCache,
         offer: OfferTerms | None,
         fsdp1_call: Fsdp1Call | None,
         weight_hooks: Sequence[object],
@@ -129,13 +132,8 @@ class Request:
         self.fsdp1_call = fsdp1_call
         self.fsdp_options = FsdpOptions(module, fsdp1_call)
         self._kept = kept_on_rank(arguments)
-        reach = Reach(module, [*self._kept, *weight_hooks], read_whole(changing))
+        reach = self._search([*self._kept, *weight_hooks])
         self.modules = reach.modules
-        # Each chooses a costlier route to the same results. A use that they miss raises an error.
-        hints = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
-        # Any refusal must follow this exchange: only then can all ranks begin the call again.
-        by_rank = runtime.group.numbers(*hints)
-        self.may_read_alone, self.may_observe_logits = map(any, zip(*by_rank, strict=True))
         self._trainable = [(p, p.requires_grad) for p in _parameters_of(reach.modules)]
         # Beside a backbone, the model may have an average of it, which the script updates.
         self.unused = set(map(id, runtime.settings.module.parameters()))
@@ -145,7 +143,7 @@ class Request:
         self.needs_plain_masks = offer is not None and self._may_repeat_whole(offer)
         if self.is_unknown and reach.outlet:
             raise UnsupportedError(f"it may write to a {reach.outlet}, once in each turn")
-        self.state = SavedState(reach, changing, self.is_unknown and not self.has_gradients)
+        self.state = SavedState(reach, changing, cache, self.is_unknown and not self.has_gradients)
         # Ranks may validate different weights, as before DDP has given them those of rank 0.
         lends_all = not self.has_gradients
         self.frozen = FrozenWeights(
@@ -162,6 +160,25 @@ class Request:
         self.argument_containers = containers_in(inputs)
         self.differentiable: list[Tensor | None] = list(_differentiable(self._parts))
         self.differentiable_arguments = len(_differentiable([arguments]))
+
+    def _search(self, others: Sequence[object]) -> Reach:
+        """Finds the state of the call, with the same large containers on all ranks. Collective."""
+        group = self.runtime.group
+        reach = Reach(self.module, others)
+        if reach.unvisited:
+            warn(
+                f"seqsync saves the model's objects for each turn, but has found too many and "
+                f"stops at {shown(reach.unvisited)[:200]}; keep those outside the model",
+                key="too many objects",
+            )
+        # Each chooses a costlier route to the same results. A use that they miss raises an error.
+        hints = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
+        # Any refusal must follow this exchange: only then can all ranks begin the call again.
+        by_rank = group.numbers(zlib.crc32(repr(reach.shapes).encode()), *hints)
+        shapes, *all_hints = zip(*by_rank, strict=True)
+        self.may_read_alone, self.may_observe_logits = map(any, all_hints)
+        differing = snapshot.differing(group, reach.shapes) if len(set(shapes)) > 1 else set()
+        return Reach(self.module, others, differing) if differing - reach.large.keys() else reach
 
     def _may_repeat_whole(self, offer: OfferTerms) -> bool:
         """Returns whether a checkpoint, or one rank's backward pass, may repeat the call."""

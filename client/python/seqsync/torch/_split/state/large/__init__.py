@@ -1,28 +1,22 @@
-"""Lends large containers entry by entry, so that a step costs only what its call reads.
+"""Lends large containers, such as a history or a vocabulary, without sending them at each call.
 
-    self.history["loss"].append(loss)   # nothing old is copied or sent
-    self.history["loss"][-10:]          # the owner sends ten entries
+    self.history.append(loss)   # the other ranks get one new entry at the next call
 
 Note [Large containers]
-A call neither saves nor compares a large container. During a pass, the container has a subclass of
-its class, which hands the operations of the pass's thread to a `LentContainer`. That keeps new
-entries apart, and asks the owner for those that the pass reads. Both join the call's snapshot, so
-they are undone, repeated and given to the owner as all other state is. The container keeps its own
-contents, with which the script's other threads go on.
+A large container is lent by value, as all other state is: a pass finds the owner's entries in it,
+and its changes are undone. But pickling and comparing all entries at each call would take too long.
+So a rank cuts the entries into *chunks*, and pickles each chunk once. The chunk stays valid while
+the container has the very same objects there, and nothing has changed inside them. The ranks keep
+each other's chunks between calls, and send only those that are new.
 
-Any other operation, such as a loop, puts all the owner's entries into the container for the rest
-of the pass. After two such calls in a row, one of moderate size is lent as a small one is.
+A call still makes shallow copies of the whole container. A warning says when that becomes slow.
 
-A function in C may go around the class, as `set(large_set)` does. It then sees this rank's entries,
-with the effects in Note [Missed state] of reach.py. PyTorch's functions on lists of tensors,
-`heapq`, and a bound method such as `taken.append` are provided for.
+A container is not lent if it cannot be pickled, if its tensors are too large, or if another thread
+uses it. A pass then reads this rank's entries; see Note [Missed state] in reach.py.
 
 The files:
 
-    sizes.py         says which containers are large
-    lending.py       has the ranks agree on those, and surrounds each pass
-    interception.py  hands over the operations of one thread on a container
-    containers.py    carries out those operations for one turn
-    answers.py       looks up the entries that a pass asks for, and encodes them
-    channel.py       takes the questions and answers through the store
+    sizes.py    says which containers are large
+    chunks.py   pickles some entries, and tells whether they have changed since
+    lending.py  exchanges the chunks, and puts the owner's entries in place for each pass
 """

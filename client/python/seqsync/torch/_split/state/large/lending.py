@@ -1,131 +1,277 @@
-"""Has the ranks agree on the large containers of a call, and lends them to each of its passes."""
+"""Exchanges the chunks of large containers, and puts the owner's entries in place for each pass."""
 
 from __future__ import annotations
 
 import contextlib
-import functools
-import os
-from collections.abc import Iterator
+import dataclasses
+import time
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
 
-from seqsync.torch._split.state.large import interception
-from seqsync.torch._split.state.large.answers import Outline
-from seqsync.torch._split.state.large.channel import EntryChannel
-from seqsync.torch._split.state.large.containers import LentContainers, Save
-from seqsync.torch._split.state.reach import Reach
+from seqsync.errors import warn
+from seqsync.torch._models.sending import contents
+from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, View
+from seqsync.torch._split.state.large import sizes
+from seqsync.torch._split.state.large.chunks import Chunk, chunks_of
+from seqsync.torch._split.state.reach import SENT_BYTES, Place, Reach, shown
 from seqsync.torch._transport.group import Group
 
-Place = tuple[str, Any]  # the path of a table, and a key
-
-# These begin the paths of what is lent, and the notes that one call leaves for the next.
-LENT = "lent by "
-_READ_ONCE = "read whole once: "
-_READ_TWICE = "read whole twice: "
-
-
-class Catalog(NamedTuple):
-    """Tells the other ranks which large containers an owner has."""
-
-    name: str  # of its `EntryChannel`
-    outlines: dict[str, Outline]  # by path
-    places: dict[str, Place]
+_LARGE = "a large container"  # with its path, it is a place at which the ranks may differ
+_KEPT_BYTES = 1 << 16  # a copy of a chunk with more tensors is made again for each pass
+_SLOW_SHARE = 0.1  # of a step
+_SLOW_SECONDS = 0.01
+_KINDS = defaultdict, OrderedDict, dict, deque, list, set, tuple, frozenset
 
 
-class Lender(NamedTuple):
-    """Says whose containers the next pass gets."""
+@dataclasses.dataclass(eq=False)
+class LargeCache:
+    """Holds what the next call of a module can reuse. Each call drops what it has not used."""
 
-    owner: int
-    group: Group | None  # None if this rank runs the pass alone
-    timeout: float
+    chunks: dict[str, list[Chunk]] = dataclasses.field(default_factory=dict)  # its own, by path
+    data: dict[bytes, bytes] = dataclasses.field(default_factory=dict)  # of all ranks, by digest
+    copies: dict[Any, Chunk] = dataclasses.field(default_factory=dict)  # that passes have got
+    written: set[str] = dataclasses.field(default_factory=set)  # by passes, through `.data`
+    edited: set[str] = dataclasses.field(default_factory=set)  # of those that a thread uses too
+    began_at: float | None = None  # the latest call
+    seconds: float = 0  # that it has spent on large containers
+    cpu_seconds: float = 0  # the same, without the time of other processes
+    is_slow: bool = False
 
 
-def read_whole(notes: set[str] | None) -> set[str]:
-    """Returns the paths of the containers that are lent in advance, from the notes of a call."""
-    return {x.removeprefix(_READ_TWICE) for x in notes or () if x.startswith(_READ_TWICE)}
+class _Outline(NamedTuple):
+    """Tells the other ranks what one container of an owner holds."""
+
+    empty: Any  # a built-in container of its kind, for a rank that has none
+    places: list[Place]
+    chunks: list[tuple[int, bytes]]  # the start and the digest of each
 
 
 class LargeState:
-    """Holds the large containers that `reach` has found. `notes` are those of the last call."""
+    """Saves the large containers that `reach` has found. See Note [Large containers].
 
-    def __init__(self, reach: Reach, notes: set[str], save: Save) -> None:
-        self.lender = Lender(0, None, 0)
+    Their entries may be among the objects that the caller has `saved` itself.
+    """
+
+    def __init__(self, reach: Reach, cache: LargeCache, saved: Iterable[object]) -> None:
         self._reach = reach
-        self._notes = notes
-        self._save = save
-        self._any_rank_has_some = False
-        self._turns: dict[int, LentContainers] = {}  # by owner
-        self._stand_ins: dict[int, dict[Place, Any]] = {}  # likewise
+        self._cache = cache
+        self._is_first_call = cache.began_at is None
+        self._chunks: dict[str, list[Chunk]] = {}  # of the containers that can be lent, by path
+        self._watched: list[Chunk] = []  # that have mutable objects inside
+        self._outlines: list[dict[str, _Outline]] = []  # of each rank, where the ranks differ
+        self._data: dict[bytes, bytes] = {}
+        self._saved_elsewhere = set(map(id, (*saved, *reach.large.values())))
+        self.unsent: dict[str, Tensor] = {}  # the tensors in the other containers, by path
+        share = self._end_step()
+        with self._timed():
+            mutable = {k: x for k, x in reach.large.items() if isinstance(x, sizes.MUTABLE)}
+            self.snapshot = StateSnapshot(mutable)
+            for path, x in reach.large.items():
+                self._add(path, self.snapshot.saved[path] if path in mutable else list(x))
+        cache.chunks = self._chunks
+        if share and reach.large:
+            self._warn(share)
 
-    def digests(self) -> dict[Any, object]:
-        """Returns what the ranks compare: a container may be large on only some of them.
+    def _add(self, path: str, saved: Any) -> None:
+        cache = self._cache
+        chunks = chunks_of(path, saved, cache.chunks.get(path, []), path in cache.written)
+        self._watched += [x for x in chunks if x.containers or x.opaque]
+        may_lend = path not in self._reach.shared and sum(x.nbytes for x in chunks) <= SENT_BYTES
+        if may_lend and all(x.encode() for x in chunks):
+            self._chunks[path] = chunks
+            return
+        for chunk in (x for x in chunks if not x.data):
+            self.unsent |= {k: x for k, x in chunk.opaque.items() if isinstance(x, Tensor)}
 
-        A small one with objects counts as large if its length or its keys differ, since saved.py
-        lends only the attributes of the objects that all ranks have.
-        """
-        reach = self._reach
-        paths = [f"{LENT}{path}" for path in reach.large]
-        digests: dict[Any, object] = dict.fromkeys([*paths, *reach.places.values()], "large")
-        for (path, key), x in reach.with_objects.items():
-            keys = list(x) if isinstance(x, dict) else []
-            digests[f"{LENT}{path}.{key}"] = len(x), [k for k in keys if isinstance(k, str | int)]
+    # What the ranks send
+
+    def digests(self, rank: int) -> dict[Any, object]:
+        """Returns what the ranks compare, by place."""
+        digests: dict[Any, object] = {}
+        for path, chunks in self._chunks.items():
+            # The graph of a turn must stay apart from the script's, so all ranks need copies.
+            has_graph = any(x.has_graph for x in chunks)
+            digests[_LARGE, path] = f"of rank {rank}" if has_graph else [x.digest for x in chunks]
+            digests |= dict.fromkeys(self._reach.places.get(path, ()), path)
         return digests
 
-    def catalog(self, differing: set[Any], with_graph: list[Place]) -> Catalog:
-        """Takes over the containers that are large on another rank, and lists all."""
-        reach = self._reach
-        elsewhere = {x for x in differing if isinstance(x, str) and x.startswith(LENT)}
-        self._any_rank_has_some = bool(reach.large or elsewhere)
-        for place, x in (reach.data | reach.with_objects).items() if elsewhere else ():
-            path = f"{place[0]}.{place[1]}"
-            can_move = interception.can_intercept(x) and place not in with_graph
-            if can_move and f"{LENT}{path}" in elsewhere:
-                reach.data.pop(place, None)
-                reach.large[path] = x
-                reach.places[path] = place
-        outlines = {path: Outline.of(x) for path, x in reach.large.items()}
-        return Catalog(os.urandom(8).hex() if outlines else "", outlines, reach.places)
+    def exchange(self, group: Group, differing: set[Any]) -> None:
+        """Gives each rank the chunks that it lacks, of the `differing` containers. Collective."""
+        cache = self._cache
+        paths = {x[1] for x in differing if isinstance(x, tuple) and x[0] == _LARGE}
+        own = {path: chunks for path, chunks in self._chunks.items() if path in paths}
+        if not paths:
+            cache.data = {}
+            cache.copies = {}
+            return
+        self._outlines = group.objects({path: self._outline(path) for path in own})
+        own_data = {x.digest: x.data for chunks in own.values() for x in chunks}
+        keys = {
+            (rank, path, *chunk)
+            for rank, outlines in enumerate(self._outlines)
+            for path, outline in outlines.items()
+            for chunk in outline.chunks
+        }
+        needed = {digest for *_, digest in keys}
+        known = cache.data | own_data
+        wanted = set().union(*group.objects(needed - known.keys()))
+        for sent in group.objects({x: own_data[x] for x in wanted & own_data.keys()}):
+            known |= sent
+        cache.data = self._data = {digest: known[digest] for digest in needed}
+        cache.copies = {key: x for key, x in cache.copies.items() if key in keys}
 
-    def borrow(self, catalog: Catalog, is_own: bool, device: torch.device) -> dict[Place, Any]:
-        """Prepares the lender's turn. Returns new containers for those that this rank lacks."""
-        owner, group, timeout = self.lender
-        if owner in self._turns or not self._any_rank_has_some:
-            return self._stand_ins.get(owner, {})
-        channel = EntryChannel(catalog.name, group, timeout) if group else None
-        save = functools.partial(_save_for, self._save, owner)
-        turn = self._turns[owner] = LentContainers(save, self._reach, channel, is_own, device)
-        stand_ins = self._stand_ins[owner] = {}
-        for path, outline in catalog.outlines.items():
-            x = self._reach.large.get(path)
-            if not outline.fits(x) and path in catalog.places:
-                x = stand_ins[catalog.places[path]] = outline.new()
-            if outline.fits(x):
-                turn.add(path, x, path, is_shared=True)
-        for path, x in self._reach.large.items():
-            turn.add(f"{path} of this rank", x, path, is_shared=False)
-        return stand_ins
+    def _outline(self, path: str) -> _Outline:
+        x = self._reach.large[path]
+        kind: Any = next(kind for kind in _KINDS if isinstance(x, kind))
+        empty = deque(maxlen=x.maxlen) if kind is deque else kind()
+        chunks = [(chunk.start, chunk.digest) for chunk in self._chunks[path]]
+        return _Outline(empty, self._reach.places.get(path, []), chunks)
+
+    def view_of(
+        self, owner: int, is_own: bool, device: torch.device
+    ) -> tuple[View, dict[Place, Any], View]:
+        """Returns the state with the entries of `owner`, in three parts.
+
+        They are the contents for this rank's containers, new containers for the places at which
+        it has none that can take those contents, and all new mutable containers by path.
+        """
+        view: View = {}
+        replaced: dict[Place, Any] = {}
+        new_objects: View = {}
+        with self._timed():
+            for path, outline in self._outlines[owner].items() if self._outlines else ():
+                if is_own and not any(x.has_graph for x in self._chunks[path]):
+                    continue
+                items: list[Any] = []
+                for i, (start, digest) in enumerate(outline.chunks):
+                    own = self._chunks[path][i] if is_own else None
+                    if own and not own.has_graph:
+                        items += own.items
+                        continue
+                    copy = self._copy((owner, path, start, digest), device)
+                    items += own.with_copies_of_graphs(copy) if own else copy.items
+                    new_objects |= copy.containers
+                is_dict = isinstance(outline.empty, dict)
+                saved = dict(zip(items[::2], items[1::2], strict=True)) if is_dict else items
+                if isinstance(self.snapshot.containers.get(path), type(outline.empty)):
+                    view[path] = saved
+                    continue
+                x = _filled(outline.empty, saved)
+                replaced |= dict.fromkeys(outline.places, x)
+                if isinstance(x, sizes.MUTABLE):
+                    new_objects[path] = x
+        return view, replaced, new_objects
+
+    def _copy(self, key: tuple[int, str, int, bytes], device: torch.device) -> Chunk:
+        """Returns an owner's chunk as it was at the call. A pass may have changed the last copy."""
+        _, path, start, digest = key
+        copy = self._cache.copies.pop(key, None)
+        if copy is None or copy.has_changed(self._reads_tensors(path)):
+            copy = Chunk.decode(path, start, self._data[digest], device)
+        if copy.nbytes <= _KEPT_BYTES:
+            self._cache.copies[key] = copy
+        return copy
+
+    # The passes
 
     @contextlib.contextmanager
-    def lent(self) -> Iterator[None]:
-        """Surrounds a pass of the lender's turn. Collective."""
-        turn = self._turns.get(self.lender.owner)
-        if turn is None:
-            yield
-            return
-        with turn.answering(), turn.in_pass():
-            yield
-            if self.lender.group:
-                self.lender.group.numbers(0)  # after it, no rank has a question
+    def installed(self, view: View, with_opaque: bool, end: View, edits: Edits) -> Iterator[None]:
+        """Works as `SavedState.installed`, and adds its results to `end` and `edits`."""
+        with contextlib.ExitStack() as stack:
+            with self._timed():
+                self._save_changed(with_opaque, is_after_pass=False)
+                swap = stack.enter_context(self.snapshot.installed(view, with_opaque))
+            try:
+                yield
+            finally:
+                with self._timed():
+                    self._cache.written |= self._save_changed(with_opaque, is_after_pass=True)
+                    stack.close()
+                    end.update(swap.end)
+                    found = self.snapshot.edits(view, swap.end)
+                    edits.update({k: x for k, x in found.items() if contents.is_change(x)})
+                    self._cache.edited |= self._reach.shared.keys() & edits
 
-    def notes(self) -> set[str]:
-        """Returns what the next call must know of the containers that passes have read whole."""
-        notes = {x for x in self._notes if x.startswith(_READ_TWICE)}
-        for turn in self._turns.values():
-            for path in turn.read_whole:
-                notes.add((_READ_TWICE if _READ_ONCE + path in self._notes else _READ_ONCE) + path)
-        return notes
+    def restore(self) -> None:
+        self._save_changed(with_opaque=True, is_after_pass=True)
+        self.snapshot.load({}, changed=self.snapshot.changes())
+
+    def _save_changed(self, with_opaque: bool, is_after_pass: bool) -> set[str]:
+        """Adds the objects inside the entries to the snapshot, once they have changed.
+
+        It returns the paths of the containers with a write that PyTorch has not counted.
+        """
+        written = set()
+        for chunk in self._watched:
+            for path in self._unsaved(chunk.changed_containers(), chunk.containers):
+                self.snapshot.add(path, chunk.containers[path], chunk.saved[path])
+            reads_tensors = is_after_pass and self._reads_tensors(chunk.path)
+            changed = chunk.changed_opaque(reads_tensors) if with_opaque else []
+            if paths := self._unsaved(changed, chunk.opaque):
+                earlier = Chunk.decode(
+                    chunk.path, chunk.start, chunk.data, torch.device("cpu")
+                ).opaque
+                if set(paths).difference(chunk.changed_opaque(reads_tensors=False)):
+                    written.add(chunk.path)
+            for path in paths:
+                self.snapshot.add(path, chunk.opaque[path], contents.read(earlier[path]))
+        return written
+
+    def _unsaved(self, paths: Iterable[str], objects: dict[str, Any]) -> list[str]:
+        """Returns those of `paths` whose objects no snapshot has, and notes that one now does."""
+        found = {id(objects[x]): x for x in paths if id(objects[x]) not in self._saved_elsewhere}
+        self._saved_elsewhere.update(found)
+        return list(found.values())
+
+    def _reads_tensors(self, path: str) -> bool:
+        """Returns whether to look for writes through `.data`, which takes much longer."""
+        return self._is_first_call or path in self._cache.written
+
+    # The cost
+
+    @contextlib.contextmanager
+    def _timed(self) -> Iterator[None]:
+        start, cpu_start = time.monotonic(), time.thread_time()
+        yield
+        self._cache.seconds += time.monotonic() - start
+        self._cache.cpu_seconds += time.thread_time() - cpu_start
+
+    def _end_step(self) -> float | None:
+        """Returns the containers' share of the time since the last call, if that is too large.
+
+        One slow step does not count, since it may have met a new container.
+        """
+        cache = self._cache
+        now = time.monotonic()
+        share = cache.seconds / (now - cache.began_at) if cache.began_at else 0
+        was_slow = cache.is_slow
+        cache.is_slow = share > _SLOW_SHARE and cache.cpu_seconds > _SLOW_SECONDS
+        cache.began_at = now
+        cache.seconds = cache.cpu_seconds = 0
+        return share if cache.is_slow and was_slow else None
+
+    def _warn(self, share: float) -> None:
+        large = self._reach.large
+        objects = Counter({path: len(x) for path, x in large.items()})
+        for chunk in self._watched:
+            objects[chunk.path] += len(chunk.opaque) + sum(map(len, chunk.saved.values()))
+        [(path, _)] = objects.most_common(1)
+        warn(
+            f"{shown(path)} has {len(large[path]):,} entries, and saving the model's large "
+            f"containers for the turns takes {share:.0%} of a step; shorten it, or keep it where "
+            "the model and its hooks do not refer to it",
+            key="slow containers",
+            scope=self._cache,
+        )
 
 
-def _save_for(save: Save, owner: int, path: str, x: object, target: object) -> None:
-    save(f"{LENT}{owner} {path}", x, target)
+def _filled(empty: Any, saved: Any) -> Any:
+    if isinstance(empty, tuple | frozenset):
+        return type(empty)(saved)
+    x = empty.copy()
+    contents.write(x, saved)
+    return x

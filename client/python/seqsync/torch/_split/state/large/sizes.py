@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import itertools
 import pathlib
+from collections import deque
 from typing import Any
 
 import numpy as np
@@ -13,48 +14,50 @@ from torch import Tensor, nn
 from seqsync.torch._core.containers import SCALARS
 from seqsync.torch._models.sending import contents, objects
 from seqsync.torch._models.sending.values import CONTAINERS, is_scalar
-from seqsync.torch._split.state.large.interception import can_intercept
 
-SMALL_ENTRIES = 128  # at all levels of a container
-# Of a set, or of a container of scalars. Those are cheap to compare, and a function in C may read
-# them unnoticed, as `set(x)` and `tensor.split(x)` do.
-_SMALL_MEMBERS = 4096
+MUTABLE = list, dict, set, deque
+_SMALL_ENTRIES = 128  # at all levels of a container
 _MODEL_PARTS = 4096  # so many entries of a container that holds parts of the model are searched
 
 
-def is_large(x: Any, at_any_size: bool = False) -> bool:
-    """Returns whether `x` is a container that is better lent entry by entry."""
-    if not can_intercept(x):
-        return False
-    if isinstance(x, set | frozenset):
-        return len(x) > _SMALL_MEMBERS or (at_any_size and not any(map(_is_part_of_model, list(x))))
-    entries = _first_entries(x)
-    if (len(entries) <= SMALL_ENTRIES or _has_few_scalars(x)) and not at_any_size:
-        return False
-    return len(x) > _MODEL_PARTS or not any(map(_is_part_of_model, entries))
+def is_large(x: Any) -> bool:
+    """Returns whether `x` is a container that is better lent in chunks."""
+    return _has_many_entries(x) and can_be_copied(x)
 
 
-def _has_few_scalars(x: Any) -> bool:
-    if len(x) > _SMALL_MEMBERS:
+def can_be_copied(x: Any) -> bool:
+    """Returns whether `x` is a container for whose entries a pass may get copies."""
+    if not (issubclass(type(x), MUTABLE) or type(x) in (tuple, frozenset)):
         return False
-    return set(map(type, _values_of(x, _SMALL_MEMBERS))).issubset(SCALARS)
+    return len(x) > _MODEL_PARTS or not any(map(_is_part_of_model, _first_entries(x)))
+
+
+def has_large_values(x: Any) -> bool:
+    """Returns whether `x` is a short dict of large containers, such as one history per metric."""
+    if not issubclass(type(x), dict) or len(x) > _SMALL_ENTRIES:
+        return False
+    return SCALARS.issuperset(map(type, list(x))) and any(map(_has_many_entries, _values_of(x)))
+
+
+def _has_many_entries(x: Any) -> bool:
+    return issubclass(type(x), CONTAINERS) and len(_first_entries(x)) > _SMALL_ENTRIES
 
 
 def _first_entries(x: Any) -> list[Any]:
     """Returns the entries of `x` level by level, until there are too many for a small one."""
     found = _values_of(x)
     for entry in found:
-        if len(found) > SMALL_ENTRIES:
+        if len(found) > _SMALL_ENTRIES:
             break
         if issubclass(type(entry), CONTAINERS):
             found += _values_of(entry)
     return found
 
 
-def _values_of(x: Any, most: int = SMALL_ENTRIES + 1) -> list[Any]:
+def _values_of(x: Any) -> list[Any]:
     values = dict.values(x) if isinstance(x, dict) else x
     # The iterator is made and used in one call, so that no other thread can come in between.
-    return list(itertools.islice(itertools.chain(values), most))
+    return list(itertools.islice(itertools.chain(values), _SMALL_ENTRIES + 1))
 
 
 def _is_part_of_model(x: Any) -> bool:
