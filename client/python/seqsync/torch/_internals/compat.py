@@ -66,6 +66,11 @@ def write_count(x: Tensor) -> int:
     return 0 if x.is_inference() else x._version
 
 
+def keeping_write_count(x: Tensor) -> contextlib.AbstractContextManager[None]:
+    """A block after which `x` has its earlier `write_count`. Its values must be the same again."""
+    return torch.autograd.grad_mode._unsafe_preserve_version_counter(x)
+
+
 def may_retain_graph() -> bool:
     """Whether the running backward pass has `retain_graph`, or PyTorch is too old to tell."""
     if not private_names.RETAIN_GRAPH.check():
@@ -394,13 +399,19 @@ def base_of(x: Tensor) -> Tensor:
     return x if x._base is None else x._base
 
 
+def allow_writes_to_view(x: Tensor) -> None:
+    """Makes an ordinary view of one that a custom function has returned."""
+    torch._C._autograd._set_creation_meta(x, torch._C._autograd.CreationMeta.DEFAULT)
+
+
 def written_arguments(operator: Any, args: Any, kwargs: Any) -> list[Any]:
-    """The arguments that a call of an ATen operator overwrites."""
-    return [
+    """The arguments that a call of an ATen operator overwrites, also those in a list."""
+    written = [
         args[i] if i < len(args) else kwargs.get(each.name)
         for i, each in enumerate(operator._schema.arguments)
         if each.alias_info and each.alias_info.is_write
     ]
+    return tree_leaves(written)
 
 
 def overloads_of(operator: Any) -> list[Any]:

@@ -253,8 +253,9 @@ TURNS = Feature(
         "torch": "_TorchCompileInductorWrapper _inductor",
         "torch.utils.module_tracker.ModuleTracker": "_fw_post_hook _fw_pre_hook",
         "torch._C": "_dispatch_get_all_op_names _get_obj_in_tls _is_key_in_tls _stash_obj_in_tls",
+        "torch._C._autograd": "CreationMeta _set_creation_meta",
         "torch.distributed.ProcessGroup": "_device_types",
-        "torch.autograd": "_engine_run_backward",
+        "torch.autograd": "_engine_run_backward grad_mode._unsafe_preserve_version_counter",
         "torch.distributed.distributed_c10d": "_new_process_group_helper",
         "torch.nn.Module()": "_modules _non_persistent_buffers_set",
         "torch.nn.parallel.DistributedDataParallel": """

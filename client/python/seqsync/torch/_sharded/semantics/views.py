@@ -15,7 +15,7 @@ import contextlib
 import itertools
 import threading
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -41,6 +41,12 @@ now = itertools.count(1).__next__  # orders checkpoints, and the moments when te
 
 _PRUNE_EVERY = 64  # views, after which a family forgets the dead ones
 SOURCE = torch.empty(0, device="meta")  # marks the place of a view's source among arguments
+
+# The shape, the strides and the type of each root, which the results of a turn may outlive.
+_roots: weakref.WeakKeyDictionary[ViewFamily, tuple[torch.Size, tuple[int, ...], torch.dtype]]
+_roots = weakref.WeakKeyDictionary()
+# A turn's backward pass replaces this, to learn of each tensor that may change in place.
+note_write: Callable[[Sharded], None] = lambda x: None  # noqa: E731
 
 
 class ViewStep(NamedTuple):
@@ -123,7 +129,19 @@ def family_of(x: Sharded) -> ViewFamily:
     """Returns the family of `x`, which becomes the root of a new one if it has none."""
     if x.family is None:
         x.family = ViewFamily(x)
+        _roots[x.family] = x.shape, x.stride(), x.dtype
     return x.family
+
+
+def geometry_of(family: ViewFamily) -> Tensor:
+    """Returns a meta tensor like the root of `family`, even if that has been freed."""
+    shape, strides, dtype = _roots[family]
+    return torch.empty_strided(shape, strides, dtype=dtype, device="meta")
+
+
+def gathered(x: Sharded) -> Tensor | None:
+    """Returns the whole copy that the split `x` keeps until the next write, if it has one."""
+    return (x.cached_layouts or {}).get(((), None))
 
 
 def root_of(x: Sharded) -> Sharded:
@@ -226,6 +244,7 @@ def _replace_root(x: Sharded, root: Sharded, value: Sharded) -> None:
 
 def written(x: Sharded) -> None:
     """Drops all that was derived from the old values, after `x.local` has changed in place."""
+    note_write(x)
     for member in members(x):
         member.cached_layouts = None
         member.filled = None
@@ -246,21 +265,28 @@ def make_whole(x: Sharded) -> Tensor:
 
     Returns the plain tensor of `x`, which may be written.
     """
+    note_write(x)
     full_tensor(root_of(current(x)))  # if a rank is alone here, this dissolves the family
-    root, *views = members(x)
-    # The keys are the ids of the steps from the root, so that views share their sources.
-    values: dict[tuple[int, ...], Tensor] = {(): full_tensor(root)}
-    for member in (root, *views):
+    family = members(x)
+    values = repeat_all([member.steps for member in family], full_tensor(family[0]))
+    for member, value in zip(family, values, strict=True):
         if is_split(member) and not member.is_stale and member.origin is None:
             _remember_shard(member)
+        adopt(member, value)
+        _forget_family(member)
+    return x.local
+
+
+def repeat_all(paths: Sequence[Sequence[ViewStep]], root: Tensor) -> list[Tensor]:
+    """Returns the view that each of `paths` makes of `root`. Views share their sources."""
+    values: dict[tuple[int, ...], Tensor] = {(): root}  # by the ids of the steps
+    for steps in paths:
         path: tuple[int, ...] = ()
-        for step in member.steps:
+        for step in steps:
             path += (id(step),)
             if path not in values:
                 values[path] = step.repeat(values[path[:-1]])
-        adopt(member, values[path])
-        _forget_family(member)
-    return x.local
+    return [values[tuple(map(id, steps))] for steps in paths]
 
 
 def _remember_shard(x: Sharded) -> None:

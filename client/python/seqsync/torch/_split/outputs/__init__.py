@@ -7,7 +7,8 @@ The files:
     route.py            moves one of those to its owner, and its gradient back
     lazy.py             is the tensor that the script has in its place
     methods.py          handles the methods that are no operators, for that tensor and for logits
-    aliases.py          lets a detached output share the memory of its base
+    aliases.py          lets results share their memory as in the plain run
+    backward_writes.py  repeats on the script's tensors what a backward pass writes
     caches.py           stands in for a KV cache that nobody has asked for
     inner_outputs.py    guards the gradient of an output on which another output depends
     logits/             keeps the owner from computing all logits at once

@@ -119,6 +119,7 @@ class Deliveries:
         self._names: dict[int, str] = {}  # of the lazy outputs
         self._outputs: weakref.WeakValueDictionary[int, _Output] = weakref.WeakValueDictionary()
         self._stream: torch.cuda.Stream | None = None
+        self.may_be_lazy = True  # for this rank's script
 
     def add(self, position: int, x: Sharded, name: str, is_lazy: bool) -> Tensor:
         """Returns this rank's shard of `x`, from which its backward pass begins."""
@@ -151,6 +152,7 @@ class Deliveries:
         None is lazy if the owner `has_full_graphs`, since a lazy tensor breaks a compiled graph.
         """
         tensors = list(tensors)
+        self.may_be_lazy = not has_full_graphs
         if self._names and self._order(has_full_graphs):
             if sum(self.routes[i].geometry.nbytes for i in self._names) >= _WARNED_BYTES:
                 warn(

@@ -64,6 +64,7 @@ class _Memory:
 
     values: Source | Tensor  # the latter once something may write to them
     elements: int
+    direct_uses: int = 0  # after each, something may have written to them unseen
 
 
 class LazyTensor(Uncomputed, SentLate):
@@ -71,6 +72,7 @@ class LazyTensor(Uncomputed, SentLate):
 
     geometry: Tensor  # a meta tensor with the same shape, strides, offset and type
     memory: _Memory
+    copy: Tensor | None = None  # of a view, which spares loading all the memory until a write
 
     @staticmethod
     def of(source: Source, geometry: Tensor, device: torch.device) -> LazyTensor:
@@ -90,7 +92,7 @@ class LazyTensor(Uncomputed, SentLate):
     def snapshot(self) -> Source:
         """Returns its present values, with the strides of its clone."""
         values = self.memory.values
-        if isinstance(values, Tensor):
+        if isinstance(values, Tensor) or self.copy is not None:
             return Computed(self._read(self.device).clone().to)
         if self._is_whole:
             return values
@@ -103,11 +105,18 @@ class LazyTensor(Uncomputed, SentLate):
 
     def _read(self, device: torch.device) -> Tensor:
         values = self.memory.values
-        return _view(values if isinstance(values, Tensor) else _load(values, device), self.geometry)
+        if isinstance(values, Tensor):
+            return _view(values, self.geometry)
+        if isinstance(self.copy, LazyTensor):
+            return self.copy._read(device)
+        if self.copy is not None:
+            return computed(self.copy).to(device)
+        return _view(_load(values, device), self.geometry)
 
     def _own_values(self) -> Tensor:
         """Returns values that may be written. The first call copies them for all views."""
         memory = self.memory
+        memory.direct_uses += 1
         if isinstance(memory.values, Source):
             with torch.inference_mode(False), compat.outside_transforms():
                 memory.values = _load(memory.values, self.device).clone()
@@ -135,6 +144,9 @@ class LazyTensor(Uncomputed, SentLate):
         is_method = bool(args) and isinstance(args[0], LazyTensor)
         if is_method and name == "data=":
             return args[0]._become(full_tensor(computed(args[1])).detach())
+        if is_method and name == "contiguous" and not args[0].is_contiguous(**kwargs):
+            with compat.without_subclasses():  # a copy needs only the values of this view
+                return computed(func(*args, **kwargs))
         if is_method and (name in READ_MEMORY or name in _GIVE_PLAIN):
             x, *rest = args
             plain = x.computed()
@@ -237,13 +249,14 @@ def _source_of(x: object) -> Source | None:
 def _run_without_loading(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     """Handles views and copies, which frameworks make of all outputs, read or not."""
     x, *rest = args
-    name = compat.schema_of(operator).name
+    schema = compat.schema_of(operator)
+    name = schema.name
     if name == "aten::copy_" and type(x) is Tensor and (source := _source_of(rest[0])):
         return x.copy_(rest[0]._read(HOST)) if source.is_on_host else NotImplemented
     if operator is aten.detach.default:  # whose result must have the same class
-        return _views_of(x, x.geometry)
+        return _views_of(x, x.geometry, Tensor.detach)
     source = _source_of(x)
-    if source is None or not name.startswith("aten::"):
+    if source is None or schema.is_mutable or not name.startswith("aten::"):
         return NotImplemented
     device = kwargs.get("device") or x.device
     if name.startswith("aten::new_") or name.endswith("_like"):
@@ -253,7 +266,9 @@ def _run_without_loading(operator: Any, args: Sequence[Any], kwargs: dict[str, A
     if operator.is_view and not any(isinstance(each, Tensor | torch.dtype) for each in rest):
         views = operator(x.geometry, *rest, **kwargs)
         are_usual = all(_is_usual_view(x, view) for view in compat.tree_leaves(views))
-        return _views_of(x, views) if are_usual else NotImplemented
+        has_strides = any(each.name == "stride" for each in schema.arguments)  # unlike a copy's
+        repeat = None if has_strides else lambda copy: operator(copy, *rest, **kwargs)
+        return _views_of(x, views, repeat) if are_usual else NotImplemented
     if name not in ("aten::clone", "aten::_to_copy") or kwargs.get("pin_memory"):
         return NotImplemented
     return _copy_without_loading(x, source, device, kwargs)
@@ -277,9 +292,15 @@ def _is_usual_view(x: Tensor, view: Tensor) -> bool:
     return view.ndim > 0 and view.dtype == x.dtype and not (view.is_neg() or view.is_conj())
 
 
-def _views_of(x: LazyTensor, geometries: Any) -> Any:
+def _views_of(x: LazyTensor, geometries: Any, repeat: Callable[[Tensor], Any] | None) -> Any:
+    """Returns the views with these `geometries`. `repeat` makes the same of a copy of `x`."""
     with torch.inference_mode(x.is_inference()):
-        return compat.tree_map_only(Tensor, lambda y: _make(x.memory, y, x.device), geometries)
+        views = compat.tree_map_only(Tensor, lambda y: _make(x.memory, y, x.device), geometries)
+    if repeat and x.copy is not None and _source_of(x):
+        copies = compat.tree_leaves(repeat(x.copy))
+        for view, copy in zip(compat.tree_leaves(views), copies, strict=True):
+            view.copy = copy
+    return views
 
 
 def _run(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:

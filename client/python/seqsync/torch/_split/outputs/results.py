@@ -27,7 +27,8 @@ from seqsync.torch._sharded.logits.formula import Formula
 from seqsync.torch._sharded.logits.sizes import VOCABULARY
 from seqsync.torch._sharded.tensor import Sharded, current, full_tensor, is_split
 from seqsync.torch._split.outputs import logits
-from seqsync.torch._split.outputs.aliases import find_aliases
+from seqsync.torch._split.outputs.aliases import find_shared, places_of
+from seqsync.torch._split.outputs.backward_writes import TurnTensors
 from seqsync.torch._split.outputs.caches import is_cache
 from seqsync.torch._split.outputs.delivery import Deliveries
 from seqsync.torch._split.outputs.inner_outputs import GradientTap, InnerOutputs, find_inner, tap_of
@@ -45,7 +46,8 @@ class Results:
         group: The ranks of the turn.
         value: What the model has returned.
         edits: What it has changed in containers.
-        written: The tensors among its arguments that it has changed in place, by position.
+        given: The pass's copies of the script's tensors.
+        written: The positions of those that it has changed in place.
         replace_cache: Gives the stand-in for each KV cache, if the script has asked for none.
         owner: The only rank that needs them.
     """
@@ -55,17 +57,20 @@ class Results:
         group: Group,
         value: object,
         edits: Edits,
-        written: dict[int, Tensor],
+        given: Sequence[Tensor] = (),
+        written: Sequence[int] = (),
         replace_cache: Callable[[int, object], object] | None = None,
         owner: int = 0,
     ) -> None:
         common = _common_paths(group, edits)
         self._other_edits = {path: x for path, x in edits.items() if path not in common}
         packed = pack(
-            (value, {path: edits[path] for path in common}, written),
+            (value, {path: edits[path] for path in common}, [given[i] for i in written]),
             "an output of the model",
             keeps=lambda x: callable(x) or (replace_cache is not None and is_cache(x)),
         )
+        positions = {id(x): i for i, x in enumerate(packed.tensors)}
+        self._written = {i: positions[id(given[i])] for i in written}
         references = _with_stand_ins(packed.references, replace_cache)
         self._packed = packed._replace(tensors=[], references=references)
         # For each tensor, the formula of its head and the ids of its operands, if it has one.
@@ -74,12 +79,19 @@ class Results:
         self.large = Deliveries(group, owner)  # for which `tensors` has this rank's shards
         names = _names_of(value, {path: edits[path] for path in common})
         with agreed():
+            # Logits that are computed here are no longer deferred for their views either.
+            for x in packed.tensors:
+                if not _parts_of_logits(x)[1]:
+                    logits.computed(x)
             parts = [(x, *_parts_of_logits(x)) for x in packed.tensors]
             sources = [operands[0] if operands else _source_of(x) for x, _, operands in parts]
             self._are_inner = find_inner(sources)
-            self._aliases = find_aliases(packed.tensors)
+            tensors = [x if operands else logits.computed(x) for x, _, operands in parts]
+            places = places_of(tensors)
+            self._shared = find_shared(tensors, given, places)
+            self.watched = TurnTensors(tensors, given, places)
             main = _main_outputs(value, itertools.compress(packed.tensors, self._are_inner))
-            self._add_all(parts, main, names)
+            self._add_all(parts, self._with_bases(main, packed.tensors), names)
             others = [(i, x) for i, x in enumerate(packed.tensors) if not self._heads[i]]
             self._retaining = [i for i, x in others if x.retains_grad]  # as the model has asked
             self.taps: dict[int, GradientTap] = {
@@ -88,6 +100,16 @@ class Results:
         self._with_tap = set(self.taps)
         self._inner_ids = {id(packed.tensors[i]) for i in self.taps}
         self.inner = InnerOutputs()  # among those that `unpack` has returned
+
+    def _with_bases(self, main: set[int], tensors: Sequence[Tensor]) -> set[int]:
+        """Lets a base stand in for the `main` outputs that cover most of it, so they stay plain."""
+        for memory in self._shared:
+            covering = [tensors[i] for i in memory.steps if id(tensors[i]) in main]
+            if memory.base is None or memory.is_in_place:
+                continue
+            if memory.is_mostly(sum(x.nbytes for x in covering)):
+                main = main.difference(map(id, covering)) | {id(tensors[memory.base])}
+        return main
 
     def _add_all(
         self,
@@ -121,8 +143,14 @@ class Results:
         """Returns whether an activation has left the call outside its return `value`."""
         return not self._inner_ids.issubset(map(id, tensors_of([value]).values()))
 
-    def unpack(self, tensors: Sequence[Tensor]) -> tuple[Any, Edits, dict[int, Tensor]]:
-        """Returns the arguments of the constructor, with `tensors` in the place of its own."""
+    def unpack(
+        self, tensors: Sequence[Tensor], originals: Sequence[Tensor] = ()
+    ) -> tuple[Any, Edits, list[Tensor]]:
+        """Returns the value and the edits with `tensors` in the place of its own.
+
+        It repeats the writes on the `originals` of the given tensors. Its last result has the
+        script's counterparts of the `watched` tensors.
+        """
         remaining = iter(tensors)
         restored = []
         operands: dict[int, Tensor] = defaultdict(lambda: next(remaining))
@@ -132,14 +160,17 @@ class Results:
                 restored.append(logits.defer(formula, [operands[key] for key in keys]))
             else:
                 restored.append(next(remaining))
-        for alias in self._aliases:
-            alias.restore(restored)
+        for given, position in self._written.items():
+            originals[given].copy_(restored[position])
+        restored += originals
+        for memory in self._shared:
+            memory.restore(restored, self.large.may_be_lazy)
         for position in self._retaining:
             restored[position].retain_grad()
         inner = itertools.compress(enumerate(restored), self._are_inner)
         self.inner = InnerOutputs({i: x for i, x in inner if x.requires_grad}, self._with_tap)
-        value, edits, written = self._packed.unpack(restored)
-        return value, self._other_edits | edits, written
+        value, edits, _ = self._packed.unpack(restored)
+        return value, self._other_edits | edits, restored
 
 
 def _with_stand_ins(

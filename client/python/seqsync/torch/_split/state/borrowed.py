@@ -14,6 +14,7 @@ from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._sharded.call import running, source_line
+from seqsync.torch._split.outputs.aliases import fill, share_memory
 from seqsync.torch._split.outputs.lazy import HOST, LazyTensor, Source
 from seqsync.torch._transport.group import Group
 
@@ -56,6 +57,7 @@ class BorrowedTensors:
     def changes(self) -> list[LateWrite]:
         """Returns those that have got memory. No counter would show a write through `.data`."""
         found = []
+        used = [i for i, x in self._tensors.items() if _is_used(x)]
         for i, x in self._tensors.items():
             alias, node = self._before[i]
             assert isinstance(alias, LazyTensor)
@@ -65,10 +67,15 @@ class BorrowedTensors:
                     "gradient; assign a new tensor instead"
                 )
             if isinstance(alias.memory.values, Tensor):
-                found.append(LateWrite(i, alias.data, is_in_place=True))
+                found.append(LateWrite(i, alias.data, is_in_place=True, used=used))
             if x.memory is not alias.memory:
                 found.append(LateWrite(i, x.data, is_in_place=False))
         return found
+
+
+def _is_used(x: LazyTensor) -> bool:
+    values = x.memory.values
+    return isinstance(values, Tensor) or (isinstance(values, _Borrowed) and values.has_arrived)
 
 
 class LateWrite(NamedTuple):
@@ -77,12 +84,20 @@ class LateWrite(NamedTuple):
     position: int
     values: Tensor
     is_in_place: bool  # or else it has assigned to `.data`
+    used: Sequence[int] = ()  # the stand-ins that the pass has read, each with memory of its own
 
     def apply(self, originals: Sequence[Tensor]) -> None:
-        if self.is_in_place:
-            originals[self.position].data.copy_(self.values)
-        else:
-            originals[self.position].data = self.values
+        x = originals[self.position]
+        if not self.is_in_place:
+            x.data = self.values
+            return
+        others = (originals[i] for i in self.used if i != self.position)
+        if any(share_memory(x, y) for y in others) and not x.equal(self.values):
+            raise UnsupportedError(
+                "the model has changed a large result of an earlier call in place, and has also "
+                "used another that shares its memory; assign a new tensor instead"
+            )
+        fill(x.data, self.values)
 
 
 class _Borrowed(Source):
@@ -96,6 +111,10 @@ class _Borrowed(Source):
         self._geometry = geometry
         self._device = device
         self._values: Tensor | None = None
+
+    @property
+    def has_arrived(self) -> bool:
+        return self._values is not None
 
     def read(self, device: torch.device) -> Tensor:
         if self._values is None and self._turn.are_possible and running.turn:

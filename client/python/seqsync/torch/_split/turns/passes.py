@@ -32,10 +32,12 @@ from seqsync.torch._models.turns.adapter import naming_owner
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import RunningTurn
 from seqsync.torch._sharded.operand_log import OperandLog
+from seqsync.torch._sharded.tensor import full_tensor, is_split
 from seqsync.torch._split.backward import gradients, local_gradients, weight_hooks
 from seqsync.torch._split.backward.gradients import Grads, Outputs
 from seqsync.torch._split.calls.watched import WatchedModel
 from seqsync.torch._split.memory.owner import count_outputs
+from seqsync.torch._split.outputs.backward_writes import TurnTensors, Writes
 from seqsync.torch._split.outputs.caches import UnaskedCache
 from seqsync.torch._split.outputs.delivery import Deliveries
 from seqsync.torch._split.outputs.inner_outputs import GradientTap
@@ -58,6 +60,7 @@ class Graph(NamedTuple):
     routes: list[OutputRoute | None]  # for each of those that is the shard of a large output
     state: View
     taps: dict[int, GradientTap]  # of the results on which others depend, by their position
+    watched: TurnTensors
 
 
 class ForwardResult(NamedTuple):
@@ -69,6 +72,7 @@ class ForwardResult(NamedTuple):
     streams: list[Any]
     late_writes: list[LateWrite]
     passed_on: dict[int, int]  # see `BorrowedTensors`
+    backward_writes: Writes  # of a derivative
 
 
 class Passes:
@@ -227,19 +231,25 @@ class Passes:
         late_writes = borrowed.changes()
         edits |= watch.edits()
         replace_cache = self.replace_cache if _drops_cache(request.module, inputs) else None
-        results = Results(self._group, value, edits, watch.written(), replace_cache, self.owner)
+        given = [*arguments.tensors, *state.tensors]
+        results = Results(
+            self._group, value, edits, given, watch.written(), replace_cache, self.owner
+        )
         self._check_results(results, value)
         del value
+        watched = results.watched
+        changed: Writes = {}
         for derivative in derivatives:
-            with request.state.installed(end):
+            with request.state.installed(end), watched.watching() as by_hooks:
                 results = self._differentiate(results, leaves, derivative.unpack())
+            changed |= self._on_owner(by_hooks)
 
         self._end_log(log, results)
-        self._keep_graph(results, leaves, end)
+        self._keep_graph(results, leaves, end, watched)
         kept = request.state.to_keep(end)
         passed_on = borrowed.passed_on(results.tensors)
         tensors = self._hand_over(results)
-        return ForwardResult(results, tensors, kept, random_states, late_writes, passed_on)
+        return ForwardResult(results, tensors, kept, random_states, late_writes, passed_on, changed)
 
     def _may_read_alone(self) -> bool:
         """Returns whether the model may run code on only some ranks, such as a hook."""
@@ -257,11 +267,13 @@ class Passes:
         self._model.has_tensor_hooks |= log.has_tensor_hooks
         self._unchecked = Operands(log, request.stream_device, self._model.arithmetic)
 
-    def _keep_graph(self, results: Results, leaves: list[Tensor], state: View) -> None:
+    def _keep_graph(
+        self, results: Results, leaves: list[Tensor], state: View, watched: TurnTensors
+    ) -> None:
         tensors, routes = results.differentiable()
         outputs = Outputs(tensors, [i for i, route in enumerate(routes) if route])
         taps, results.taps = results.taps, {}
-        self._graph = Graph(leaves, outputs, routes, state, taps)
+        self._graph = Graph(leaves, outputs, routes, state, taps, watched)
         if self.is_own and self._first is None:
             self._unlink_unused(leaves)
 
@@ -325,7 +337,7 @@ class Passes:
                 allow_unused=True,
             )
         means = [None if x is None else self._group.mean(x) for x in found]
-        return Results(self._group, means, {}, {})
+        return Results(self._group, means, {})
 
     def _unlink_unused(self, leaves: list[Tensor]) -> None:
         """Keeps the attributes that the pass has not used out of the script's graph.
@@ -368,6 +380,7 @@ class Passes:
                 self._in_backward(),
                 uncounted(),
                 writes.muted(),
+                graph.watched.preserved(),
                 self._request.state.installed(graph.state),
                 gradients.at_leaves(lambda leaf, grad: None),
                 compat.without_accumulation_hooks(self._model.weights()),
@@ -398,10 +411,10 @@ class Passes:
 
     def backward(
         self, grads: Grads, only: list[int] | None, random_states: list[Any], is_last: bool
-    ) -> tuple[Grads, list[Any]]:
+    ) -> tuple[Grads, list[Any], Writes]:
         """Runs the turn's backward pass, and first repeats its forward pass if it has no graph.
 
-        It returns the gradients of the leaves, and the owner's random streams afterwards.
+        It returns the gradients of the leaves, the owner's random streams, and what it has written.
 
         The owner's arguments count, except for `is_last`. `only` has the positions of the weights
         that get a gradient, if the script has named them.
@@ -428,16 +441,30 @@ class Passes:
         with self._in_backward(dtype), self._keeping_gradients():
             with installed as (_, edits), gradients.at_leaves(self._divider(graph.leaves)):
                 streams.set_states(device, random_states)
-                self._run_backward(loss, graph.leaves, only, is_last)
+                with graph.watched.watching() as changed:
+                    self._run_backward(loss, graph.leaves, only, is_last)
                 random_states = streams.get_states(device)
-            # A checkpoint has assigned its attributes again.
-            results = Results(self._group, None, edits, {}, owner=self.owner)
-            tensors = results.large.hand_over(results.tensors, self._model.run.has_full_graphs)
-            results.large.settle(self._model.line)
+            results, tensors = self._send(None, edits)  # a checkpoint has assigned attributes again
+            changed = self._on_owner(changed)
         if self.is_own:
             self.apply(results.unpack(tensors)[1])
         self.check()
-        return self._sum_of_gradients(graph.leaves), random_states
+        return self._sum_of_gradients(graph.leaves), random_states, changed
+
+    def _send(self, value: object, edits: Edits) -> tuple[Results, list[Tensor]]:
+        """Returns results and their tensors, which the owner can unpack without the others."""
+        results = Results(self._group, value, edits, owner=self.owner)
+        tensors = results.large.hand_over(results.tensors, self._model.run.has_full_graphs)
+        results.large.settle(self._model.line)
+        return results, tensors
+
+    def _on_owner(self, changed: Writes) -> Writes:
+        """Returns the writes with whole tensors. Those to shards are the same on all ranks."""
+        roots = {i: x for i, (x, _) in sorted(changed.items())}
+        if split := {i: x for i, x in roots.items() if is_split(x)}:
+            results, tensors = self._send(split, {})
+            roots |= results.unpack(tensors)[0] if self.is_own else {}
+        return {i: (full_tensor(roots[i]), x) for i, (_, x) in changed.items() if self.is_own}
 
     def _retain(self, position: int, grad: Tensor) -> None:
         """Gives the owner's script the gradient of an output, for its `retain_grad()`."""
@@ -555,9 +582,8 @@ class _Copies:
             if not contents.holds(x, self._contents[path])
         }
 
-    def written(self) -> dict[int, Tensor]:
-        tensors = enumerate(self._tensors)
-        return {i: x for i, x in tensors if compat.write_count(x) != self._writes[i]}
+    def written(self) -> list[int]:
+        return [i for i, x in enumerate(self._tensors) if compat.write_count(x) != self._writes[i]]
 
 
 def _counting_writes() -> contextlib.AbstractContextManager[object]:

@@ -35,6 +35,7 @@ from seqsync.torch._split.backward.parking import ParkedGradients, drop_gradient
 from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
 from seqsync.torch._split.calls.watched import Meeting, WatchedModel
 from seqsync.torch._split.outputs import lazy
+from seqsync.torch._split.outputs.backward_writes import ScriptTensors
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.planner import TurnPlan
@@ -107,6 +108,7 @@ class CallInTurns:
         self._between = Between.NOTHING
         self._own_streams: list[Any] = []  # the script's, while turns run
         self._input_grads: Grads = []
+        self._script_tensors = ScriptTensors()
 
     def _follow(self, plan: TurnPlan) -> None:
         """Creates the turns of `plan`."""
@@ -294,16 +296,19 @@ class CallInTurns:
             tensors = apply(self, outcome.tensors, self.anchor, *request.differentiable)
         originals = {i: request.state_tensors[j] for i, j in outcome.passed_on.items()}
         given = [originals.get(i, x) for i, x in enumerate(tensors)]
-        value, edits, written = outcome.results.unpack(given)
-        if not request.is_derivative:
-            request.inner_outputs = outcome.results.inner
+        if request.is_derivative:
+            value, *_ = outcome.results.unpack(given)
+            self._script_tensors.repeat(outcome.backward_writes, self._line)
+        else:
             streams.set_states(request.stream_device, request.advanced(outcome.streams))
             request.state.keep(outcome.state)
-            self._own_turn.apply(edits)
-            for position, x in written.items():
-                request.argument_tensors[position].copy_(x)
             for write in outcome.late_writes:
                 write.apply(request.state_tensors)
+            passed = [*request.argument_tensors, *request.state_tensors]
+            value, edits, counterparts = outcome.results.unpack(given, passed)
+            request.inner_outputs = outcome.results.inner
+            self._script_tensors = ScriptTensors(counterparts)
+            self._own_turn.apply(edits)
             request.forget_script()
             self.model.changing[request.module] = request.state.changing()
         return value, any(x.requires_grad for x in tensors)
@@ -530,10 +535,11 @@ class CallInTurns:
         is_last = is_last and not (self._due or self._unstarted)
         options = self._request.fsdp_options
         with options.restored() if self._unstarted else contextlib.nullcontext():
-            input_grads, random_states = turn.backward(grads, only, self._own_streams, is_last)
+            outcome = turn.backward(grads, only, self._own_streams, is_last)
         if turn.is_own:
-            self._input_grads = input_grads
-            self._own_streams = random_states
+            self._input_grads, self._own_streams, writes = outcome
+            self._script_tensors.repeat(writes, self._line)
+        del outcome  # whose tensors may have shards
         turn.free_shards()
         heap.trim(self._request.device)
         if self._unstarted and not self.model.has_repeated:
@@ -588,6 +594,7 @@ class CallInTurns:
             state.move_to(Phase.REPLAY)
             state.offer = self.state.offer
             call = CallInTurns(state, self.model, request, plan, number, self.sums_on_owner)
+            call._script_tensors = self._script_tensors
             with other_draws.diverted(), call._computing():
                 call._on_worker(call._finish_forward_passes)
             found, _ = call._give_to_script()

@@ -24,6 +24,7 @@ from seqsync.torch._models.sending.packing import Packed
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Grads
 from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.outputs.backward_writes import Writes
 from seqsync.torch._split.outputs.caches import UnaskedCache
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short import head
@@ -81,9 +82,9 @@ class WholePasses(Passes):
 
     def backward(
         self, grads: Grads, only: list[int] | None, random_states: list[Any], is_last: bool
-    ) -> tuple[Grads, list[Any]]:
+    ) -> tuple[Grads, list[Any], Writes]:
         if self._is_idle:
-            return [], random_states
+            return [], random_states, {}
         # DDP averages afterwards, since an idle rank may first need the others for another model.
         return super().backward(grads, only, random_states, is_last and self._all_take_part)
 

@@ -244,8 +244,17 @@ def _is_of_fabric(hook: object) -> bool:
 
 
 def _run_whole(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    name = compat.schema_of(operator).name
-    values, options = compat.tree_map_only(OwnLogits, lambda x: x.stored(name), (args, kwargs))
+    schema = compat.schema_of(operator)
+    name = schema.name
+    only_reads = name.startswith("aten::") and not (schema.is_mutable or operator.is_view)
+
+    def values_of(x: OwnLogits) -> Tensor:
+        is_small = _SMALL_EXTRACT * x.numel() <= x.memory.geometry.numel()
+        if only_reads and is_small and is_deferred(x):  # as the last token, which needs no others
+            return x.of(x.term, torch.empty_like(x.geometry), x.device).stored(name)
+        return x.stored(name)
+
+    values, options = compat.tree_map_only(OwnLogits, values_of, (args, kwargs))
     result = operator(*values, **options)
     written = compat.written_arguments(operator, args, kwargs)
     for x, value in zip(written, compat.written_arguments(operator, values, options), strict=True):

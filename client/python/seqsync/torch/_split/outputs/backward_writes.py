@@ -1,0 +1,114 @@
+"""Repeats on the script's tensors what a backward pass writes to the turn's copies of them.
+
+    self.saliency = torch.zeros_like(h)                     # the owner's script gets a copy
+    h.register_hook(lambda grad: self.saliency.add_(grad))  # which this write must reach
+
+That concerns the results of the call, its arguments, and the results of earlier calls that it has
+borrowed. Neither side is kept alive until then.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Iterator, Mapping, Sequence
+
+from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
+
+from seqsync._patches import patched
+from seqsync.errors import UnsupportedError
+from seqsync.torch._internals import compat
+from seqsync.torch._models.sending.packing import is_dense
+from seqsync.torch._sharded.semantics import views
+from seqsync.torch._sharded.tensor import Sharded, full_tensor, repeat_view
+from seqsync.torch._split.outputs.aliases import Place, Steps, fill
+from seqsync.torch._split.outputs.lazy import LazyTensor
+
+# By position, a tensor with the new values, and the steps that lead from it to the written view.
+Writes = dict[int, tuple[Tensor, Steps]]
+
+
+class TurnTensors:
+    """Watches the `results` and the `given` tensors of a forward pass. See `places_of`."""
+
+    def __init__(
+        self, results: Sequence[Tensor], given: Sequence[Tensor], places: Mapping[int, Place]
+    ) -> None:
+        self._results = len(results)
+        self._whole: dict[int, weakref.ref[Tensor]] = {}
+        self._views = WeakIdKeyDictionary()  # the steps by position, for each root or family
+        for i, x in enumerate((*results, *given)):
+            root, steps = places.get(i) or (full_tensor(x), ())
+            self._views.setdefault(root, {})[i] = steps
+            if i not in places:
+                self._whole[i] = weakref.ref(root)
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[Writes]:
+        """Surrounds a backward pass. On exit, the result has what that may have written."""
+        writes: Writes = {}
+
+        def note(x: Sharded) -> None:
+            root = views.root_of(x)
+            for key in (x.family, root, views.gathered(root)):
+                for i, steps in self._views.get(key, {}).items() if key is not None else ():
+                    writes[i] = root, steps
+
+        before = [(i, x, _stamp(x)) for i, x in _alive(self._whole)]
+        with patched(views, "note_write", note):
+            yield writes
+        for i, x, stamp in before:
+            if _stamp(x) != stamp:
+                writes.setdefault(i, (x, ()))
+
+    @contextlib.contextmanager
+    def preserved(self) -> Iterator[None]:
+        """Surrounds a backward pass that the plain run lacks. The script has the whole results."""
+        results = [x for i, x in _alive(self._whole) if i < self._results and is_dense(x)]
+        results = [x for x in results if not x.is_inference()]
+        saved = [(x, x.detach().clone(), compat.write_count(x)) for x in results]
+        with contextlib.ExitStack() as stack:
+            for x in results:
+                stack.enter_context(compat.keeping_write_count(x))
+            yield
+            for x, values, write_count in saved:
+                if compat.write_count(x) != write_count:
+                    fill(x, values)
+
+
+def _alive(references: Mapping[int, weakref.ref[Tensor]]) -> list[tuple[int, Tensor]]:
+    return [(i, x) for i, reference in references.items() if (x := reference()) is not None]
+
+
+def _stamp(x: Tensor) -> tuple[int, ...]:
+    uses = (id(x.memory), x.memory.direct_uses) if isinstance(x, LazyTensor) else ()
+    return compat.write_count(x), *uses
+
+
+class ScriptTensors:
+    """Has the `tensors` of the owner's script that correspond to those of `TurnTensors`."""
+
+    def __init__(self, tensors: Sequence[Tensor] = ()) -> None:
+        self._tensors = dict(enumerate(map(weakref.ref, tensors)))
+        self._write_counts = list(map(compat.write_count, tensors))
+
+    def repeat(self, writes: Writes, call_line: str) -> None:
+        """Gives them the new values. Those lack any change since the call, which is an error."""
+        pending = []
+        for i, x in _alive(self._tensors) if writes else ():
+            if i not in writes or compat.is_alias(x, writes[i][0]):
+                continue
+            if compat.write_count(x) != self._write_counts[i]:
+                raise UnsupportedError(
+                    f"the backward pass of the call at {call_line} writes in place to a tensor of "
+                    f"shape {tuple(x.shape)} that has also changed since that call; assign a new "
+                    "tensor instead, or change it before the call or after backward()"
+                )
+            root, steps = writes[i]
+            pending.append((x, repeat_view(steps, root.detach())))
+        for x, values in pending:
+            if (x.shape, x.dtype) != (values.shape, values.dtype):
+                x.data = values
+            elif not x.equal(values):  # a mere read must not count as a change for another call
+                fill(x, values)

@@ -1,0 +1,281 @@
+"""A write to a result of a call reaches all that shares its memory, and nothing else."""
+
+import dataclasses
+import itertools
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+from turns.support import launch as launch
+from turns.support import set_variable
+
+import seqsync
+from _split.short import threshold
+from _split.support import WIDTH, Job, compare
+from _split.test_large_outputs import assert_lazy, note, with_small_limits
+from seqsync.torch._split.outputs.route import OutputRoute
+
+pytestmark = pytest.mark.slow
+thorough = pytest.mark.thorough
+
+
+class Net(nn.Module):
+    """`results(net, x, h)` gives its outputs from its argument and a hidden state."""
+
+    def __init__(self):
+        super().__init__()
+        self.blocks = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(2))
+        self.head = nn.Linear(WIDTH, 8192).requires_grad_(False)
+        self.kept = None
+
+    def forward(self, x, results):
+        h = self.blocks[1](self.blocks[0](x.tanh()).tanh()) + 1
+        return results(self, x, h)
+
+
+def beside(make):
+    """Returns the results of `make` after a main output."""
+    return lambda net, x, h: (h.mean(-1), *make(-h))
+
+
+def of_a_mean(make):
+    return lambda net, x, h: make(h.mean(1))
+
+
+def of_logits(make):
+    return lambda net, x, h: make(net.head(h))
+
+
+def in_an_attribute(net, x, h):
+    net.kept = h
+    return h, "attribute"
+
+
+# The last two results share memory.
+SHARING = {
+    "a view of the main output": lambda net, x, h: (h, h[:, 0]),
+    "a small main view": lambda net, x, h: (h[:, 0], h),
+    "a large main view": lambda net, x, h: (h[:, 1:], h),
+    "a small view": beside(lambda h: (h, h[:, 0])),
+    "a large view": beside(lambda h: (h.mT, h)),
+    "a detached view": beside(lambda h: (h, h.detach()[:, 2:4])),
+    "a view of a view": beside(lambda h: (view := h[:, 1:], view[..., 2:])),
+    "a view like another": beside(lambda h: (h, h.mT.mT.view_as(h))),
+    "two small views": beside(lambda h: (h[:, 0], h[:, :2])),
+    "two large views": beside(lambda h: (h[:, 1:], h[:, :-1])),
+    "two views, one detached": beside(lambda h: (h.detach()[:, 1:], h[..., 3])),
+    "an attribute": in_an_attribute,
+    "a whole tensor": of_a_mean(lambda x: (x, x[:, 3:])),
+    "two views of a whole tensor": of_a_mean(lambda x: (x[:, :9], x[:, 3:])),
+    "the argument": lambda net, x, h: (h, x, "argument"),
+    "a view of the argument": lambda net, x, h: (h, x[:, 2:, 1], "argument"),
+}
+LOGITS = {
+    "a view of logits": of_logits(lambda x: (x, x[:, -1])),
+    "detached logits": of_logits(lambda x: (x, x.detach())),
+    "two views of logits": of_logits(lambda x: (x[:, 1:], x[:, -1])),
+}
+
+
+@dataclasses.dataclass
+class Sharing:
+    """Writes to neither, to one and to the other of two results, and then uses both."""
+
+    names: tuple[str, ...] = tuple(SHARING)
+    has_gradients: bool = True
+    habit: str = ""
+    warning = "all logits at once|saves little|splits only"
+
+    def __call__(self, job):
+        model = job.wrap(Net)
+        job.train(model, lambda x, _: model(x, beside(list))[0].mean(), steps=1)
+        for name, target in itertools.product(self.names, (None, -2, -1)):
+            limit = 20 if self.habit == "short" else 0
+            with torch.set_grad_enabled(self.has_gradients), threshold(limit):
+                self.step(job, model, (SHARING | LOGITS)[name], target)
+
+    def step(self, job, model, make, target):
+        scale = torch.tensor(1.5, requires_grad=True)
+        tokens = 12 if self.habit == "short" and job.rank else 40 + job.rank
+        x = job.batch(tokens).repeat(2, 1, 1)[1:]  # which does not begin its storage
+        results = model(x, make)
+        named = {"argument": x, "attribute": job.nets[0].kept}
+        results = [named[y] if isinstance(y, str) else y for y in results]
+        job.gathered(results[0].mean(), self.habit == "replay")
+        if target:
+            results[target].mul_(0.5).add_(scale)
+        for y in results:
+            note(job, y)
+        if self.has_gradients:
+            job.backward(sum(y.cos().mean() for y in results), model)
+            job.step(model)
+            note(job, scale.grad if target else scale)
+
+
+def writes_to_lists(job):
+    model = job.wrap(Net)
+    main, h, logits = model(job.batch(), lambda net, x, h: (h.mean(-1), 3 * h, net.head(h)))
+    for x in (h, logits):
+        copies = [x.detach().clone() for _ in range(4)]
+        torch._foreach_mul_(copies[:1], 2)
+        torch._foreach_copy_(copies[1:2], [x.detach() + 1])
+        torch.split_with_sizes_copy(x.detach() + 2, [1], out=copies[2:3])
+        torch.add(x.detach(), 3, out=copies[3])
+        for y in (x, *copies):
+            note(job, y)
+    job.backward(main.square().mean(), model)
+    job.step(model)
+
+
+writes_to_lists.warning = Sharing.warning
+
+
+def add_gradient(h, total):
+    def hook(grad):
+        total.add_(grad.abs().sum_to_size(total.shape))
+
+    h.register_hook(hook)
+
+
+def to_an_attribute(net, x, h):
+    if net.kept is None:
+        net.kept = torch.zeros_like(h)
+    add_gradient(h, net.kept)
+    return (h.mean(-1),)
+
+
+def to_outputs(net, x, h):
+    totals = torch.zeros_like(h), torch.zeros_like(h), torch.zeros(WIDTH)
+    for total in totals:
+        add_gradient(h, total)
+    return h.mean(-1), totals[0], totals[1][:, 3], totals[2]
+
+
+def to_the_argument(net, x, h):
+    add_gradient(h, x)
+    return (h.mean(-1),)
+
+
+@dataclasses.dataclass
+class Hooks:
+    """The model's backward hooks write to what the script has."""
+
+    habit: str = ""
+    warning = Sharing.warning
+
+    def __call__(self, job):
+        model = job.wrap(Net)
+        for make in (to_outputs, to_the_argument, *[to_an_attribute] * 3):
+            x = job.batch(40)
+            main, *others = model(x, make)
+            loss = job.gathered(main.square().mean(), self.habit == "replay")
+            job.backward(loss, model)
+            job.step(model)
+            for y in (x, *others, job.nets[0].kept):
+                note(job, x if y is None else y)
+
+
+def hook_in_a_derivative(job):
+    model = job.wrap(Net)
+    job.train(model, lambda x, _: model(x, beside(list))[0].mean(), steps=1)
+    x = job.batch().requires_grad_()
+    main, *totals = model(x, to_outputs)
+    for y in (*torch.autograd.grad(main.square().mean(), x), *totals):
+        note(job, y)
+
+
+hook_in_a_derivative.warning = Sharing.warning
+
+
+def on_ddp(*loops):
+    return compare, 2, [("DDP", loop) for loop in loops]
+
+
+@pytest.mark.oldest
+def test_large_results(launch):
+    names = "a small main view", "two small views", "a view of the argument"
+    launch(with_small_limits, *on_ddp(Sharing(names), writes_to_lists, Hooks()))
+
+
+@thorough
+@pytest.mark.oldest
+@pytest.mark.parametrize("is_large", [False, True])
+def test_all_kinds_of_sharing(launch, is_large):
+    loops = (
+        Sharing(),
+        Sharing(has_gradients=False),
+        Sharing(habit="replay" if is_large else "short"),
+    )
+    launch(*[with_small_limits][:is_large], *on_ddp(*loops))
+
+
+@thorough
+def test_logits_that_share_memory(launch):
+    loops = Sharing(tuple(LOGITS)), Sharing(tuple(LOGITS), has_gradients=False)
+    launch(with_small_limits, *on_ddp(*loops))
+
+
+@thorough
+@pytest.mark.parametrize("is_large", [False, True])
+def test_backward_hooks(launch, is_large):
+    launch(*[with_small_limits][:is_large], *on_ddp(Hooks(), Hooks("replay"), hook_in_a_derivative))
+
+
+def write_before_a_hook():
+    set_variable(2)
+    job = Job("DDP")
+    model = job.wrap(Net)
+    main, total, *_ = model(job.batch(), to_outputs)
+    job.gathered(main.mean())  # no rank may still need the other when it raises
+    total.add_(1)
+    with pytest.raises(seqsync.Error) as caught:
+        main.mean().backward()
+    return str(caught.value)
+
+
+@thorough
+def test_a_write_before_that_of_a_hook_is_refused(launch):
+    assert any("has also changed since that call" in x for x in launch(write_before_a_hook))
+
+
+def write_to_one_of_two_earlier_results():
+    def keep(net, x, h):
+        net.kept = (y := h.detach() + 1), y[:, 1:]
+        return h
+
+    def write(net, x, h):
+        net.kept[0].mul_(2)
+        return h + net.kept[1].mean()
+
+    set_variable(2)
+    job = Job("DDP")
+    model = job.wrap(Net)
+    model(job.batch(), keep).mean().backward()
+    with pytest.raises(seqsync.Error, match="another that shares its memory"):
+        with torch.no_grad(), threshold(0):
+            model(job.batch(), write)
+
+
+@thorough
+def test_a_later_call_cannot_miss_its_write_through_a_view(launch):
+    launch(with_small_limits, write_to_one_of_two_earlier_results)
+
+
+def loads_for_small_views():
+    set_variable(2)
+    job = Job("DDP")
+    model = job.wrap(Net)
+    with mock.patch.object(OutputRoute, "assemble", side_effect=AssertionError("it is loaded")):
+        for name in ("a small main view", "a small view", "two small views"):
+            results = model(job.batch(), SHARING[name])
+            assert_lazy(results[-1])
+            first = next(x for x in results if x.shape == (1, WIDTH))
+            job.backward((first.T @ first[:, ::2].contiguous()).mean(), model)
+        first, second = model(job.batch(), lambda net, x, h: (h[:, 0], h[:, 1]))
+        assert type(first) is type(second) is torch.Tensor  # since they do not overlap
+        job.backward((first * second).mean(), model)
+
+
+def test_a_small_view_is_read_without_its_base(launch):
+    launch(with_small_limits, loads_for_small_views)
