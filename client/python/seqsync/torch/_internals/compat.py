@@ -358,6 +358,17 @@ def unrecorded(function: F) -> F:
     return cast(F, uncompiled(hidden))
 
 
+function_modes: Callable[[], list[object]] = torch.overrides._get_current_function_mode_stack
+
+
+@contextlib.contextmanager
+def without_function_modes() -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for _ in function_modes():
+            stack.enter_context(torch.overrides._pop_mode_temporarily())
+        yield
+
+
 PLAIN = Tensor, torch._subclasses.FakeTensor  # the latter stands for a plain tensor in a rehearsal
 make_wrapper_subclass = Tensor._make_wrapper_subclass
 no_torch_function: Any = torch._C._disabled_torch_function_impl

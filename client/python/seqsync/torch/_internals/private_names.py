@@ -156,6 +156,7 @@ ESSENTIAL = Feature(
             _global_forward_pre_hooks""",
         "torch.nn.parallel.DistributedDataParallel": "_get_active_ddp_module",
         "torch.ops.aten.add.Tensor": "_schema",
+        "torch.overrides": "_get_current_function_mode_stack _pop_mode_temporarily",
         "torch.utils._python_dispatch": "TorchDispatchMode _disable_current_modes",
         "torch.utils._pytree": "tree_flatten tree_leaves tree_map_only tree_unflatten",
         "torch.utils.checkpoint": """

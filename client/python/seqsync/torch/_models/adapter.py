@@ -36,6 +36,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models import (
     agreement,
     compiled_layers,
+    fast_paths,
     frameworks,
     model_state,
     rows,
@@ -225,6 +226,7 @@ class Adapter(AdapterState):
         self.members = {*self.roots, *submodules_to_wrap(model, self.per_rank)}
         capture.install()
         rows.prepare(model)
+        fast_paths.prepare(model)
         for module in model.modules():
             family_of(module).prepare(module)
         for module in model.modules():

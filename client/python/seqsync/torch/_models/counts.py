@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from seqsync.torch._internals import compat
+from seqsync.torch._models.module_tree import is_trainable
 
 
 @dataclasses.dataclass
@@ -76,7 +77,8 @@ def _has_fast_path(module: nn.Module) -> bool:
     if module.training:
         return False
     if isinstance(module, nn.MultiheadAttention):
-        return module.batch_first and not torch.is_grad_enabled()  # a plan needs the counts
+        trains = torch.is_grad_enabled() and is_trainable(module)
+        return module.batch_first and not trains  # a plan needs the counts
     return isinstance(module, nn.TransformerEncoder)
 
 

@@ -88,6 +88,13 @@ def follow(call: SplitCall, counts: Counts, are_different: bool) -> None:
         call.surrounding_hooks = functools.partial(_surrounding, hooked)
 
 
+def is_followed(module: nn.Module | None) -> bool:
+    """Returns whether any rank has a forward hook of the script on `module`, during a call."""
+    tables = compat.hook_tables(module)
+    hooks = *tables["forward_pre"].values(), *tables["forward"].values()
+    return any(isinstance(getattr(hook, "__self__", None), _Brackets) for hook in hooks)
+
+
 def is_of_script(hook: object, sources: tuple[str, ...] = _MODULE_HOOK_SOURCES) -> bool:
     """Returns False only for the hooks that libraries install, which `sources` define."""
     if isinstance(hook, MethodType):

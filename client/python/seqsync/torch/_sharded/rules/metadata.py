@@ -6,6 +6,7 @@ process, and the local shard the autograd history.
 
 from __future__ import annotations
 
+import torch
 from torch import Tensor
 
 from seqsync.torch._internals import compat
@@ -17,6 +18,7 @@ from seqsync.torch._sharded.tensor import (
     SplitTensor,
     current,
     from_local,
+    full_tensor,
     is_split,
     local_template,
 )
@@ -103,6 +105,13 @@ def like_other(op: Op) -> object:
         return x.to(other.device, other.dtype, *op.args[2:], **options)
     method = getattr(x, op.name.removesuffix("_as"))
     return method(other.shape)
+
+
+@query("_nested_tensor_from_mask_left_aligned")
+def is_padded_at_end(op: Op) -> object:
+    """`nn.TransformerEncoder` asks this of its mask, and passes its input only for the shape."""
+    x, mask = op.args
+    return op.func(torch.empty((), device=x.device).expand(x.shape), full_tensor(mask))
 
 
 @query("__eq__ __ne__")
