@@ -14,11 +14,12 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import rnn
 from turns.support import launch as launch
 from turns.support import set_variable
-from versions import needs
+from versions import has, needs
 
 import seqsync.torch
 from _split.short import threshold
@@ -153,6 +154,13 @@ def attend_to_plain_tensor(module, x, _):
     return x + y
 
 
+def weighted_loss(module, x, _):
+    """PyTorch does not pass the weight on to a subclass of `Tensor`."""
+    weight = torch.arange(float(x.numel())).view(x.shape)
+    unweighted = F.l1_loss(x, x.flip(-1))
+    return module(x) + unweighted + F.l1_loss(x, x.flip(-1), weight=weight)
+
+
 class Stock(NamedTuple):
     make: object
     call: object
@@ -228,6 +236,8 @@ STOCK = {
     "RMSNorm": Stock(lambda: nn.RMSNorm(WIDTH, 1e-5), on_tokens),
     "Embedding": Stock(lambda: nn.Embedding(11, WIDTH, padding_idx=0), embed),
 }
+if has("torch", "2.6"):
+    STOCK["weighted L1 loss"] = Stock(nn.Identity, weighted_loss)
 
 
 @torch.compiler.disable
@@ -415,3 +425,12 @@ def test_counting_leaves_the_fast_path_of_a_frozen_layer_alone():
     with counting(layer):
         counted = layer(x, distances(x))
     torch.testing.assert_close(counted, layer(x, distances(x)))
+
+
+@needs("torch", "2.6", "the weight of l1_loss")
+def test_a_loss_keeps_its_weight(launch):
+    x, module = torch.randn(1, 4, WIDTH), nn.Identity()
+    with counting(module):
+        counted = weighted_loss(module, x, None)
+    torch.testing.assert_close(counted, weighted_loss(module, x, None))
+    launch(under_variable, [Case("weighted L1 loss", "train", "on", has_padding=False)])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import itertools
 import sys
 import traceback
@@ -367,6 +368,20 @@ def without_function_modes() -> Iterator[None]:
         for _ in function_modes():
             stack.enter_context(torch.overrides._pop_mode_temporarily())
         yield
+
+
+def dropped_arguments(func: object, kwargs: dict[str, Any]) -> dict[str, Any]:
+    """Returns the options of the running call of `func` that `__torch_function__` does not get.
+
+    `F.l1_loss` forgets to pass its `weight` on, so only its frame has that.
+    """
+    if func is not nn.functional.l1_loss or "weight" in kwargs:
+        return {}
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        is_loss = frame.f_code is nn.functional.l1_loss.__code__
+        if is_loss and frame.f_locals.get("weight") is not None:
+            return {"weight": frame.f_locals["weight"]}
+    return {}
 
 
 PLAIN = Tensor, torch._subclasses.FakeTensor  # the latter stands for a plain tensor in a rehearsal

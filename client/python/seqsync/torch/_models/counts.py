@@ -110,7 +110,7 @@ class Counting(TorchFunctionMode):
         self, func: Any, types: object, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        result = func(*args, **kwargs)
+        result = func(*args, **kwargs, **compat.dropped_arguments(func, kwargs))
         if torch.compiler.is_compiling() or func not in _OPERATORS:
             return result
         count, names = _OPERATORS[func]

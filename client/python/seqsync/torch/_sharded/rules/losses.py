@@ -14,12 +14,12 @@ from typing import Any
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch._internals.compat import in_checkpoint
+from seqsync.torch._internals.compat import dropped_arguments, in_checkpoint
 from seqsync.torch._sharded.logits import head
-from seqsync.torch._sharded.operators import Op, rule
+from seqsync.torch._sharded.operators import Op, query, rule
 from seqsync.torch._sharded.rules.labels import run_on_shards
 from seqsync.torch._sharded.rules.reductions import total
-from seqsync.torch._sharded.tensor import SplitTensor, full_tensor, is_split
+from seqsync.torch._sharded.tensor import Sharded, SplitTensor, full_tensor, is_split
 from seqsync.torch._transport.memory import upload
 
 
@@ -39,6 +39,13 @@ def _has_known_arguments(op: Op) -> bool:
 def _unreduced(op: Op) -> Op:
     """Returns the same call with reduction="none"."""
     return Op(op.name, op.func, op.args, {**op.kwargs, "reduction": "none"}, op.call)
+
+
+@query("l1_loss")
+def with_its_weight(op: Op) -> object:
+    """Dispatches the loss again if PyTorch has dropped its weight."""
+    dropped = dropped_arguments(op.func, op.kwargs)
+    return Sharded.on_function(op.func, op.args, op.kwargs | dropped) if dropped else NotImplemented
 
 
 @rule(
