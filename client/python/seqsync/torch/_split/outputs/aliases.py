@@ -150,8 +150,8 @@ def places_of(results: Sequence[Tensor]) -> dict[int, Place]:
             places[i] = place
     sources = {id(views.gathered(x)): places[i] for i, x in enumerate(results) if is_split(x)}
     for i, x in enumerate(results):
-        if i not in places and (place := sources.get(id(full_tensor(x)))):
-            places[i] = place
+        if i not in places and (source := sources.get(id(full_tensor(x)))):
+            places[i] = source
     steps = {id(step): _without_shards(step) for _, path in places.values() for step in path}
     return {i: (root, tuple(steps[id(x)] for x in path)) for i, (root, path) in places.items()}
 

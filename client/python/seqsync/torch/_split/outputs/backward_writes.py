@@ -42,7 +42,7 @@ class TurnTensors:
             root, steps = places.get(i) or (full_tensor(x), ())
             self._views.setdefault(root, {})[i] = steps
             if i not in places:
-                self._whole[i] = weakref.ref(root)
+                self._whole[i] = weakref.ref(full_tensor(x))
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[Writes]:
