@@ -48,6 +48,7 @@ JOBS = {
     "022cc5ab": (llama, bloom, plain, mmdit, checkpointed, separate),
     "a165be47": (llama, bloom, plain, mmdit, checkpointed, separate),
     "07dc2b9a": (llama, bloom, plain, mmdit, checkpointed, separate),
+    "dedd0721": (llama, bloom, plain, mmdit, checkpointed, separate),
 }
 
 

@@ -6,12 +6,15 @@ The names come from the sources of the releases in Git, so nobody has to list th
 import ast
 import importlib
 import inspect
+import pickle
 import subprocess
 from pathlib import Path
 
 import pytest
 
-RELEASES = "a3e76d3", "5f1cce2", "022cc5ab", "a165be47", "07dc2b9a"
+from seqsync.torch import _released
+
+RELEASES = "a3e76d3", "5f1cce2", "022cc5ab", "a165be47", "07dc2b9a", "dedd0721"
 FOLDER = "client/python/"
 # These were undocumented parts of mechanisms that no longer exist, and 0.6 was released without
 # them. The first two are of 0.4. With the others, 0.5 ran a loop's body once for each turn.
@@ -66,6 +69,16 @@ def missing_since(release):
 def test_no_released_name_is_gone(ranks):
     (gone,) = ranks(lambda: {x for each in RELEASES for x in missing_since(each)}, workers=1)
     assert gone <= set(WITHOUT_MEANING)
+
+
+def load_moved_names():
+    for module, names in _released._MOVED.items():
+        for name in names:
+            assert callable(pickle.loads(f"cseqsync.torch.{module}\n{name}\n.".encode()))
+
+
+def test_every_moved_name_can_be_unpickled(ranks):
+    ranks(load_moved_names, workers=1)
 
 
 def test_a_lost_name_or_argument_is_found():

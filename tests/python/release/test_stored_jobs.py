@@ -39,8 +39,9 @@ JOBS = [
     *(("022cc5ab", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
     *(("a165be47", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
     *(("07dc2b9a", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
+    *(("dedd0721", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
 ]
-FOR_EVERY_COMMIT = ("a3e76d3", "llama"), ("a3e76d3", "explicit"), ("07dc2b9a", "checkpointed")
+FOR_EVERY_COMMIT = ("a3e76d3", "llama"), ("a3e76d3", "explicit"), ("dedd0721", "checkpointed")
 # For each release, the file that says how its jobs went on.
 CONTINUED = {
     "a3e76d3": "continued.pt",
@@ -48,6 +49,7 @@ CONTINUED = {
     "022cc5ab": "022cc5ab.pt",
     "a165be47": "a165be47.pt",
     "07dc2b9a": "07dc2b9a.pt",
+    "dedd0721": "dedd0721.pt",
 }
 
 
@@ -152,7 +154,7 @@ def go_on_with_separate_batches(release):
         assert_close(torch.tensor(losses), torch.tensor(expected["losses"]))
 
 
-@pytest.mark.parametrize("release", ["022cc5ab", "a165be47", "07dc2b9a"])
+@pytest.mark.parametrize("release", ["022cc5ab", "a165be47", "07dc2b9a", "dedd0721"])
 def test_a_pickled_job_with_separate_batches_goes_on(ranks, release):
     skip_with_older_libraries(release)
     ranks(go_on_with_separate_batches, release)

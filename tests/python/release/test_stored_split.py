@@ -1,10 +1,11 @@
-"""Models that a release saved whole under SEQSYNC_SPLIT go on with that release's numbers."""
+"""The models and outputs that a release saved under SEQSYNC_SPLIT have that release's numbers."""
 
 import pickle
 
 import pytest
 import torch
 import torch.distributed as dist
+from parity import assert_close
 from release_jobs import TOKENS, train
 from test_stored_jobs import (
     assert_continues,
@@ -18,7 +19,9 @@ from torch.nn.parallel import DistributedDataParallel
 from turns.support import launch as launch
 from turns.support import set_variable
 
-RELEASE = "07dc2b9a"
+import seqsync
+
+RELEASES = "07dc2b9a", "dedd0721"
 # For each pickle, a module that sees only this rank's tokens in a turn.
 SHARDED = {
     "bare": "layers.1.linear1",
@@ -26,12 +29,14 @@ SHARDED = {
     "llama": "model.layers.1.mlp.up_proj",
 }
 
+pytestmark = pytest.mark.parametrize("release", RELEASES)
 
-def go_on(name, has_variable):
+
+def go_on(release, name, has_variable):
     """Returns the number of this rank's tokens in the last forward pass of the training."""
     if has_variable:
         set_variable(2)
-    stored = numbers(f"{RELEASE}_split.pt")[name]
+    stored = numbers(f"{release}_split.pt")[name]
     job = decompressed(stored["pickle"])
     job = pickle.loads(pickle.dumps(job))  # this version can store it again
     if name != "ddp":
@@ -50,18 +55,34 @@ def go_on(name, has_variable):
 
 
 @pytest.mark.parametrize("name", SHARDED)
-def test_it_trains_whole_without_the_variable(launch, name):
-    skip_with_older_libraries(RELEASE)
-    assert launch(go_on, name, False) == [TOKENS, TOKENS]
+def test_it_trains_whole_without_the_variable(launch, release, name):
+    skip_with_older_libraries(release)
+    assert launch(go_on, release, name, False) == [TOKENS, TOKENS]
 
 
 @pytest.mark.parametrize("name", ["bare", "llama"])
-def test_it_is_split_with_the_variable(launch, name):
-    skip_with_older_libraries(RELEASE)
-    assert_split(launch(go_on, name, True))
+def test_it_is_split_with_the_variable(launch, release, name):
+    skip_with_older_libraries(release)
+    assert_split(launch(go_on, release, name, True))
 
 
-def test_a_loaded_ddp_has_the_same_numbers_with_the_variable(launch):
+def test_a_loaded_ddp_has_the_same_numbers_with_the_variable(launch, release):
     """The variable watches the constructor of DDP, which unpickling does not call."""
-    skip_with_older_libraries(RELEASE)
-    launch(go_on, "ddp", True)
+    skip_with_older_libraries(release)
+    launch(go_on, release, "ddp", True)
+
+
+def read_output(release):
+    stored = numbers(f"{release}_output.pt")
+    for pickled in stored["pickles"]:
+        output = pickle.loads(pickle.dumps(decompressed(pickled)))
+        assert_close(output.loss, stored["loss"])
+        assert_close(output.logits.logsumexp(-1), stored["log_sums"])
+        assert_close(torch.stack(output.hidden_states), stored["hidden_states"])
+        with pytest.raises(seqsync.UnsupportedError, match="use_cache=True"):
+            output.past_key_values.get_seq_length()
+
+
+def test_a_saved_output_has_the_plain_values(ranks, release):
+    skip_with_older_libraries(release)
+    ranks(read_output, release, workers=1)

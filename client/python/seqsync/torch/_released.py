@@ -42,7 +42,7 @@ _MOVED = {
         name: f"_split.calls.entry.{name}"
         for name in ("enter_call", "enter_forward", "enter_generate", "enter_ddp")
     },
-    "_models.turns.in_call.results": {"_UnaskedCache": "_split.outputs.results._UnaskedCache"},
+    "_models.turns.in_call.results": {"_UnaskedCache": "_split.outputs.caches.UnaskedCache"},
     "_models.turns.in_call": {},
 }
 

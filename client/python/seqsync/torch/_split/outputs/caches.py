@@ -26,6 +26,8 @@ class _NoCacheError(UnsupportedError, AttributeError):
 class UnaskedCache:
     """Becomes the cache that `compute` returns at its first use, or without that refuses it."""
 
+    compute: Callable[[], object] | None = None  # an object that 0.6 has pickled has no attributes
+
     def __init__(self, compute: Callable[[], object] | None) -> None:
         self.compute = compute
 
