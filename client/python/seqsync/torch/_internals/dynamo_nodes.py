@@ -73,13 +73,51 @@ def setting_of(node: fx.Node) -> tuple[Function, Function] | None:
     return (readers[name], node.target) if name in readers and callable(node.target) else None
 
 
-# Numbers
+# Arguments and numbers
+
+
+def is_of_type(argument: fx.Node, kind: type[Tensor]) -> bool:
+    """Whether `argument` is a tensor of type `kind` that Dynamo has taken for a plain one."""
+    source: Any = argument.meta.get("grapharg")
+    return bool(source) and getattr(source.example, "pytype", None) is kind
 
 
 def is_wrapped_number(node: fx.Node) -> bool:
     """Whether `node` is an argument that Dynamo passes as a tensor, in place of a number."""
     argument: Any = node.meta.get("grapharg")
     return bool(argument and argument.pass_arg_as_tensor and not argument.is_tensor)
+
+
+class SymbolicNumber(NamedTuple):
+    """A number of a graph that follows from symbols."""
+
+    expression: Any  # of SymPy
+    kind: Callable[[Any], object]
+
+    @property
+    def symbols(self) -> set[object]:
+        return set(self.expression.free_symbols)
+
+    def value(self, bindings: dict[object, float]) -> object:
+        return self.kind(self.expression.xreplace(bindings))
+
+
+def formula_of(number: object) -> SymbolicNumber | None:
+    if not isinstance(number, torch.SymInt | torch.SymFloat | torch.SymBool):
+        return None
+    return SymbolicNumber(number.node.expr, number.node.pytype)
+
+
+def symbols_of(arguments: list[fx.Node]) -> dict[object, int]:
+    """The symbols that are `arguments` of a graph, with their positions."""
+    symbols = {}
+    for position, argument in enumerate(arguments):
+        for node in argument.users if is_wrapped_number(argument) else [argument]:
+            formula = formula_of(node.meta.get("example_value"))
+            is_argument = node is argument or node.target == "item"
+            if is_argument and formula and formula.expression.is_Symbol:
+                symbols[formula.expression] = position
+    return symbols
 
 
 def assumes_constants() -> bool:

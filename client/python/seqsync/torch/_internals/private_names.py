@@ -329,7 +329,7 @@ CAPTURE = Feature(
         "torch._dynamo.symbolic_convert": """
             f_code f_globals f_locals import_source instruction_pointer output parent""",
         "torch._dynamo.variables.base": "as_proxy mutation_type python_type realize",
-        "torch._dynamo.variables.builder": "is_tensor pass_arg_as_tensor source tx",
+        "torch._dynamo.variables.builder": "example is_tensor pass_arg_as_tensor source tx",
         "torch._dynamo.variables.misc": "fn_cls",
         "torch._guards": "create_fn make_guard originating_source",
     },

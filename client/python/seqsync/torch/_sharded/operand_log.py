@@ -33,7 +33,7 @@ T = TypeVar("T")
 FOLDED = 1021  # elements that stand for a larger tensor; a prime, so that rows do not line up
 _NUMBERS = bool, int, float, complex, torch.dtype
 # These read no values of their other operands, and may name this rank's device.
-_CONVERSIONS = frozenset("to cuda type type_as view_as reshape_as expand_as".split())
+CONVERSIONS = frozenset("to cuda type type_as view_as reshape_as expand_as".split())
 # With `beta=0`, these do not read their first operand.
 _SCALED_SUMS = frozenset("addmm addbmm baddbmm addmv addr".split())
 # These return the values of a tensor in a Python object.
@@ -57,6 +57,20 @@ _PASSING = (
 )
 
 
+class LoggedNode(NamedTuple):
+    """One operator of a compiled graph."""
+
+    name: str
+    line: str  # with its file; empty if unknown
+    numbers: list[object]
+    symbols: frozenset[str]  # those that its operands follow from, on this rank
+
+
+class LoggedGraph(NamedTuple):
+    nodes: Sequence[LoggedNode] = ()
+    digest: int = 0  # of their names and numbers
+
+
 class LoggedOperator(NamedTuple):
     """One operator."""
 
@@ -66,6 +80,7 @@ class LoggedOperator(NamedTuple):
     numbers: list[object]  # also options and shapes
     tensors: list[int]  # their positions in `OperandLog.summaries`
     is_result: bool = False  # it describes the result of the operator, and not its operands
+    graph: LoggedGraph = LoggedGraph()  # of a compiled function
 
 
 class OperandLog:
@@ -78,7 +93,7 @@ class OperandLog:
         self.has_16_bits = False
         self.has_choices = False  # an operator has turned floats into indices or flags
         self.trains_on_choices = False  # as a router does, and unlike an accuracy
-        self.is_compiled = False  # a graph has run, whose operators are not logged
+        self.is_compiled = False  # a graph has run, whose results are not logged
         self.has_tensor_hooks = False  # the model has registered one
         self._positions: dict[int, tuple[weakref.ref[Tensor], int, int]] = {}  # by a tensor's id
         self._chosen = WeakIdKeyDictionary()  # the tensors that follow from such a choice
@@ -90,7 +105,7 @@ class OperandLog:
         frame = _caller()
         if _is_in_seqsync(frame) or _is_in_own_hook():
             return paused(compute)
-        self._add_operands(name, () if name in _CONVERSIONS else operands, frame)
+        self._add_operands(name, () if name in CONVERSIONS else operands, frame)
         follows_choice = self._has_chosen(operands)
         self.trains_on_choices |= follows_choice and writes  # through any view of the target
         result = paused(compute)
@@ -98,7 +113,7 @@ class OperandLog:
             self._add_result(name, [result.tobytes() if isinstance(result, np.ndarray) else result])
             return result
         # In these cases, a plain result may have values that no entry has shown.
-        is_unlogged = writes or name in _CONVERSIONS or name.startswith(("new_", "_base", "empty"))
+        is_unlogged = writes or name in CONVERSIONS or name.startswith(("new_", "_base", "empty"))
         for x in result if isinstance(result, tuple) else [result]:
             if isinstance(x, Tensor):
                 self._note_tensor(name, operands[0] if operands else None, x, is_unlogged)
@@ -106,18 +121,13 @@ class OperandLog:
                     self._note_chosen(x)
         return result
 
-    def run_compiled(self, operands: Iterable[object], compute: Callable[[], T]) -> T:
-        """Records a compiled graph as one operator."""
-        self.is_compiled = True
-        self.add("a compiled function", operands)
-        return paused(compute)
-
     def _note_tensor(self, name: str, operand: object, x: Tensor, is_unlogged: bool) -> None:
         """Notes the precision of the result `x`, and what the model can learn of its values."""
         with compat.without_subclasses():
             dtype = x.dtype
             is_from_floats = isinstance(operand, Tensor) and operand.dtype.is_floating_point
-            shape = tuple(x.shape) if self.has_choices and not x.is_nested else None
+            may_have_chosen = self.has_choices or self.is_compiled
+            shape = tuple(x.shape) if may_have_chosen and not x.is_nested else None
         is_discrete = not (dtype.is_floating_point or dtype.is_complex) or name in _ROUNDINGS
         if is_from_floats and is_discrete:
             self.has_choices = True
@@ -151,12 +161,14 @@ class OperandLog:
         self._describe(values, entry)
         self.entries.append(entry)
 
-    def add(self, name: str, operands: Iterable[object], frame: FrameType | None = None) -> None:
+    def add(self, name: str, operands: Iterable[object], graph: LoggedGraph | None = None) -> None:
         """Records an operator whose result the log does not see, such as a custom function."""
         if not _is_in_own_hook():
             operands = list(operands)
             self.trains_on_choices |= self._has_chosen(operands)
-            self._add_operands(name, operands, frame or _caller(skips_seqsync=True))
+            self._add_operands(name, operands, _caller(skips_seqsync=True))
+            if graph:
+                self.entries[-1] = self.entries[-1]._replace(graph=graph)
 
     def _add_operands(self, name: str, operands: Iterable[object], frame: FrameType) -> None:
         entry = LoggedOperator(name, frame.f_code.co_filename, frame.f_lineno, [], [])
@@ -178,7 +190,7 @@ class OperandLog:
                 self._describe_tensor(x, entry)
             elif kind is nn.Parameter:
                 self.weights.add(id(x))
-            elif kind in _NUMBERS or (kind is str and not x.startswith("cuda")):
+            elif is_constant(x):
                 entry.numbers.append(x)
             elif kind is tuple or kind is list:
                 self._describe(x, entry)
@@ -229,6 +241,11 @@ def recording(log: OperandLog | None) -> Iterator[None]:
 
 def current() -> OperandLog | None:
     return None if active.is_paused or compat.in_transform() else active.log
+
+
+def is_constant(x: object) -> bool:
+    """Returns whether `x` is a number or an option that all ranks must have, unlike a device."""
+    return type(x) in _NUMBERS or (type(x) is str and not x.startswith("cuda"))
 
 
 def is_called_by_model() -> bool:

@@ -9,6 +9,7 @@ A *rehearsal* finds a stretch. It runs the ordinary rules on tensors without val
 operators that they apply to the shards. So no rule is written twice.
 
     capture.py    takes the graph from Dynamo
+    constants.py  lists its numbers, which the ranks of a turn compare
     special.py    prepares its nodes that are no plain operators
     graph.py      runs a captured graph
     nodes.py      reads and calls one node of it

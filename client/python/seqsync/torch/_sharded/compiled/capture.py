@@ -11,7 +11,6 @@ it runs whole in a split call.
 from __future__ import annotations
 
 import functools
-import inspect
 import operator
 from typing import Any
 
@@ -21,6 +20,7 @@ from seqsync import _patches
 from seqsync.torch._internals import compat, dynamo, dynamo_loops, dynamo_nodes, private_names
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.compiled import flex, special_calls
+from seqsync.torch._sharded.compiled.constants import GraphConstants
 from seqsync.torch._sharded.compiled.nodes import RUNS_ALONE
 from seqsync.torch._sharded.interop import traced, unpatched
 from seqsync.torch._sharded.operators import Function
@@ -72,21 +72,23 @@ def _take(captured: dynamo.Captured) -> Function | None:
     own_nodes = _own_nodes([x.graph for x in modules if isinstance(x, fx.GraphModule)])
     if not captured.has_sharded_input and not own_nodes:
         return None
+    constants = GraphConstants(captured.module)
     if captured.is_flex:  # it has nothing to fuse besides its kernel
-        return flex.route_to_rule(captured.module, captured.compiler)
+        run = flex.route_to_rule(captured.module, captured.compiler)
+        return constants.logging(run, "flex_attention")
     if traced.is_enabled:
         dynamo.keep_order_of_graphs()
     for node in own_nodes:
         if reason := traced.REASONS[node.target]:
             node.meta[RUNS_ALONE] = reason
             _drop_unused_results(node)
-    return _split_graph(captured.name, captured.compiler, captured.module)
+    run = _split_graph(captured.name, captured.compiler, captured.module)
+    return constants.logging(run, "a compiled function")
 
 
 def _own_nodes(graphs: list[fx.Graph]) -> list[fx.Node]:
     """Returns the nodes of traced.py."""
-    nodes = [node for graph in graphs for node in graph.nodes if inspect.isfunction(node.target)]
-    return [node for node in nodes if node.target in traced.REASONS]
+    return [node for graph in graphs for node in graph.nodes if traced.is_node(node)]
 
 
 def _drop_unused_results(node: Any) -> None:

@@ -55,8 +55,10 @@ class SplitGraph:
         self._results = filler(self._output.args[0], fx.Node)
 
     def __call__(self, *args: object) -> Any:
-        if log := operand_log.current():  # its operators run only where a rank has no stretch yet
-            return log.run_compiled(args, lambda: self(*args))
+        if log := operand_log.active.log:
+            log.is_compiled = True
+        if operand_log.current():  # its operators run only where a rank has no stretch yet
+            return operand_log.paused(lambda: self(*args))
         if views.rewinding.period:  # a checkpoint is recomputing
             args = each_tensor(args, views.as_before)
         values = dict(zip(self._arguments, args, strict=True))

@@ -40,6 +40,11 @@ def overwrites(later: Sequence[fx.Node], inputs: Iterable[fx.Node], examples: Va
     return any(shares_memory(x, written) for x in tensors_in(map(examples.get, inputs), []))
 
 
+def changes(node: fx.Node, tensors: Sequence[Tensor], examples: Values) -> bool:
+    """Whether `node` may write to any of the examples `tensors`."""
+    return any(shares_memory(x, tensors) for x in _written_by(node, examples))
+
+
 def _written_later(later: Sequence[fx.Node], examples: Values) -> list[Tensor]:
     """Without gradients nothing is saved, so no write matters."""
     if not torch.is_grad_enabled():

@@ -14,10 +14,12 @@ compiled/capture.py takes every graph that has such a node.
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch import fx
 
 from seqsync.torch._internals import dynamo
 
@@ -47,3 +49,7 @@ def node(example: Function, reason: str | None = None) -> Callable[[Function], F
         return run
 
     return decorate
+
+
+def is_node(graph_node: fx.Node) -> bool:
+    return inspect.isfunction(graph_node.target) and graph_node.target in REASONS

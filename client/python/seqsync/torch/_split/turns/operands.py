@@ -14,9 +14,9 @@ another index. Neither may end a run. So two logs are read in order, up to their
 - If it is in the *result* of an operator, as of `item()`, all operands so far were equal, so a
   kernel has caused it. Later operands may follow from that result, and are not compared.
 
-The outputs are compared in either case, by their distance, since a compiled layer or a custom
-function may read values that no log shows. The ranks of one pass gather the same shards, so their
-outputs are as near as operands. Those of a repeat have the noise of all layers.
+The outputs are compared in either case, by their distance, since a custom function may read
+values that no log shows. The ranks of one pass gather the same shards, so their outputs are as near
+as operands. Those of a repeat have the noise of all layers.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
+import math
 import zlib
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -32,7 +34,7 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError, warn
-from seqsync.torch._sharded.operand_log import LoggedOperator, OperandLog
+from seqsync.torch._sharded.operand_log import LoggedNode, LoggedOperator, OperandLog
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import Download, finish_checksums
 
@@ -74,6 +76,7 @@ class _Entry(NamedTuple):
     checksums: list[int]  # of its tensors of integers and flags
     floats: list[np.ndarray]  # a summary of each other tensor
     is_result: bool
+    nodes: Sequence[LoggedNode]  # of a compiled function
 
     def is_near(self, other: _Entry, limit: float, least_norm: float = 0) -> bool:
         """Returns whether both have the same text, and their floats differ by at most `limit`."""
@@ -147,6 +150,8 @@ class Operands:
         for mine, theirs in itertools.zip_longest(self._record.operators, other.operators):
             if mine is None or theirs is None:
                 return str((mine or theirs).place)
+            if node := _faulty_node(mine.nodes, theirs.nodes):
+                return f"{node.name} at {node.line}" if node.line else str(mine.place)
             has_same_indices = mine.checksums == theirs.checksums
             if has_same_indices and mine.is_near(theirs, 0):
                 continue
@@ -171,7 +176,7 @@ class Operands:
         if not mine.is_near(theirs, _OUTPUT_LIMITS["16 bits"]):
             warn(
                 f"two computations of one batch differ much in {mine.place}. Kernels that are not "
-                "deterministic can cause that. If instead a custom function or compiled code reads "
+                "deterministic can cause that. If instead a custom function reads "
                 f"a value that has changed, the gradients are wrong; {_REMEDY}",
                 key="distant outputs",
             )
@@ -193,7 +198,9 @@ class Operands:
         )
         if len(mine) != len(theirs):
             return False
-        pairs = zip(mine, theirs, strict=True)
+        pairs = list(zip(mine, theirs, strict=True))
+        if any(_faulty_node(x.nodes, y.nodes) for x, y in pairs):
+            return False
         return all(x.checksums == y.checksums and x.is_near(y, limit) for x, y in pairs)
 
     @functools.cached_property
@@ -201,7 +208,10 @@ class Operands:
         """Sums up the whole log. It is usually equal on all ranks, and nothing more is sent."""
         values = self._values
         checksums = [x if isinstance(x, int) else zlib.crc32(x.tobytes()) for x in values]
-        rows = [(x.name, x.numbers, [checksums[i] for i in x.tensors]) for x in self._log.entries]
+        rows = [
+            (x.name, x.numbers, x.graph.digest, [checksums[i] for i in x.tensors])
+            for x in self._log.entries
+        ]
         return zlib.crc32(repr(rows).encode())
 
     @functools.cached_property
@@ -229,7 +239,30 @@ class Operands:
             checksums=[x for x in values if isinstance(x, int)],
             floats=[x for x in values if not isinstance(x, int)],
             is_result=logged.is_result,
+            nodes=logged.graph.nodes,
         )
+
+
+def _faulty_node(mine: Sequence[LoggedNode], theirs: Sequence[LoggedNode]) -> LoggedNode | None:
+    """Returns the first operator in which two graphs differ."""
+    for x, y in itertools.zip_longest(mine, theirs):
+        if x is None or y is None:
+            return x or y
+        if x.name == y.name and len(x.numbers) == len(y.numbers):
+            if not all(map(_is_same_number, x.numbers, y.numbers)):
+                return x
+        elif x.symbols == y.symbols:
+            return x
+        # Dynamo has chosen another operator for a symbol, such as `select` for `table[i]`.
+        elif len(mine) != len(theirs):  # The later ones do not line up.
+            return None
+    return None
+
+
+def _is_same_number(x: object, y: object) -> bool:
+    if isinstance(x, float) and isinstance(y, float):
+        return math.isclose(x, y, rel_tol=_SCALAR_LIMIT) or (math.isnan(x) and math.isnan(y))
+    return x == y
 
 
 def _are_near(x: np.ndarray, y: np.ndarray, limit: float, least_norm: float) -> bool:
