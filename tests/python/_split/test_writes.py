@@ -115,8 +115,9 @@ class Sharing:
 
 def writes_to_lists(job):
     model = job.wrap(Net)
-    main, h, logits = model(job.batch(), lambda net, x, h: (h.mean(-1), 3 * h, net.head(h)))
+    main, h, logits = model(job.batch(), lambda net, x, h: (h.mean(-1), h, net.head(h)))
     for x in (h, logits):
+        assert_lazy(x)
         copies = [x.detach().clone() for _ in range(4)]
         torch._foreach_mul_(copies[:1], 2)
         torch._foreach_copy_(copies[1:2], [x.detach() + 1])
