@@ -9,6 +9,7 @@ import json
 import queue
 import sys
 import threading
+import warnings
 from collections import OrderedDict, defaultdict, deque
 from unittest import mock
 
@@ -30,7 +31,6 @@ from seqsync.torch._split.state.large.chunks import Chunk
 pytestmark = pytest.mark.slow
 
 LOSSES = []
-SLOW = "entries, and saving the model's large containers"  # as it may be beside a tiny model
 
 
 @dataclasses.dataclass
@@ -395,12 +395,12 @@ def beside_a_busy_thread(job, size):
 
 
 def with_sizes(loop, sizes, job):
+    warnings.filterwarnings("ignore", ".* entries, and saving")  # true beside a tiny model
     loop(job, sizes[job.rank])
 
 
 def cases(wrapper, sizes, *loops):
-    sized = [functools.update_wrapper(functools.partial(with_sizes, x, sizes), x) for x in loops]
-    return [(wrapper, expecting(warning=SLOW)(loop)) for loop in sized]
+    return [(wrapper, functools.partial(with_sizes, loop, sizes)) for loop in loops]
 
 
 USUAL = appended, read_in_part, read_late, written_by_a_thread

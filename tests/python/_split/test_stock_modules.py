@@ -115,6 +115,11 @@ class Gated(nn.TransformerEncoderLayer):
         return super()._ff_block(x) * x.sigmoid()
 
 
+class Parallel(nn.TransformerEncoderLayer):
+    def forward(self, x, src_key_padding_mask):
+        return x + self._sa_block(x, None, src_key_padding_mask) + self._ff_block(x)
+
+
 class Scaled(nn.TransformerEncoder):
     def forward(self, x, **options):
         return super().forward(2 * x, **options)
@@ -158,7 +163,8 @@ def weighted_loss(module, x, _):
     """PyTorch does not pass the weight on to a subclass of `Tensor`."""
     weight = torch.arange(float(x.numel())).view(x.shape)
     unweighted = F.l1_loss(x, x.flip(-1))
-    return module(x) + unweighted + F.l1_loss(x, x.flip(-1), weight=weight)
+    plain = F.l1_loss(weight.sin(), weight.cos(), weight=weight)
+    return module(x) + unweighted + plain + F.l1_loss(x, x.flip(-1), weight=weight)
 
 
 class Stock(NamedTuple):
@@ -189,8 +195,9 @@ STOCK = {
     ),
     "encoder in a mode": Stock(encoder, in_mode),
     "encoder with a hook": Stock(with_hook, encode, warning="hooks on its layers"),
-    "encoder, subclass": Stock(lambda: Scaled(encoder_layer(), 2), encode, warning="own forward"),
-    "encoder, assigned forward": Stock(with_assigned_forward, encode, warning="own forward"),
+    "encoder, subclass": Stock(lambda: Scaled(encoder_layer(), 2), encode),
+    "encoder, assigned forward": Stock(with_assigned_forward, encode, warning="replaced its"),
+    "layer, own forward": Stock(lambda: encoder_layer(Parallel), encode),
     "layer": Stock(lambda: encoder_layer(activation="gelu"), encode),
     "layer, subclass": Stock(lambda: encoder_layer(Gated), encode),
     "layer, bias": Stock(encoder_layer, lambda module, x, _: module(x, distances(x))),

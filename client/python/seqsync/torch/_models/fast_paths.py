@@ -24,6 +24,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from seqsync._patches import patched
 from seqsync.errors import warn
 from seqsync.torch._internals import compat, dynamo
 from seqsync.torch._models import compiled_layers, hooks, wrap
@@ -73,12 +74,30 @@ def as_in_one_process(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping
         isinstance(module, nn.TransformerEncoder) and dynamo.is_capture_only(compiler)
     ):
         return (yield args, kwargs)  # Dynamo chooses the path as it does for plain tensors
+    kind = next(x for x in _MODULES if isinstance(module, x))
+    if not (_is_class_method(forward.args[-1]) and _is_of_pytorch(kind.forward)):
+        return _run(module, None, forward, args, kwargs)
+    if type(module).forward is kind.forward:
+        return _run(module, kind.forward, forward, args, kwargs)
+    with patched(kind, "forward", functools.partialmethod(_from_subclass, kind.forward)):
+        return (yield args, kwargs)
+
+
+def _from_subclass(module: nn.Module, stock: Method, /, *args: object, **kwargs: object) -> object:
+    """Takes the place of PyTorch's `forward`, which that of a subclass may call."""
+    if not (running.call or running.turn) or not _may_take_fast_path(module):
+        return stock(module, *args, **kwargs)
+    return _run(module, stock, functools.partial(stock, module), args, kwargs)
+
+
+def _run(module: Any, stock: Method | None, forward: Method, args: Args, kwargs: Kwargs) -> object:
+    """Runs `forward`, which calls PyTorch's `stock` function unless the script has replaced it."""
     if log := operand_log.current():  # which skips the operators of this file
         log.add(type(module).__name__, [*args, *kwargs.values(), *module.parameters()])
     is_nested = any(x.is_nested for x in tensors_in([args, kwargs], []))
     try:
         if running.call and not is_nested and not is_bypassed():
-            return _run_split(running.call, module, forward, args, kwargs)
+            return _run_split(running.call, module, stock, forward, args, kwargs)
     except _NeedsWhole as error:
         warn(
             f"in eval mode, {type(module).__name__} runs on the whole sequence on every rank, "
@@ -108,17 +127,24 @@ def _may_take_fast_path(module: Any) -> bool:
     return not module.training and getattr(attention, "batch_first", False)
 
 
-def _run_split(call: SplitCall, module: nn.Module, forward: Any, args: Args, kwargs: Kwargs) -> Any:
+def _run_split(
+    call: SplitCall,
+    module: nn.Module,
+    stock: Method | None,
+    forward: Method,
+    args: Args,
+    kwargs: Kwargs,
+) -> Any:
     if isinstance(module, nn.MultiheadAttention) and _is_compiled(call, call.context.module):
         return forward(*args, **kwargs)  # Dynamo traces its ordinary code
     tensors = tensors_in([args, kwargs], [])
-    if not _has_stock_class(module) or not _is_class_method(forward.args[-1]):
+    if stock is None:
         if _needs_gradient([*tensors, *module.parameters()]):
             return forward(*args, **kwargs)
-        raise _NeedsWhole("its own forward may call the fast path of PyTorch")
+        raise _NeedsWhole("the script has replaced its forward, which may take the fast path")
 
     args, kwargs = each_tensor((args, kwargs), functools.partial(_first_wrapper, tensors))
-    copy = _with_plain_checks(type(module).forward, _is_compiled(call, module))
+    copy = _with_plain_checks(stock, _is_compiled(call, module))
     with contextlib.suppress(_TakesFastPath):
         return copy(module, *args, **kwargs)
     if isinstance(module, nn.TransformerEncoder):
@@ -144,9 +170,9 @@ def _is_of_seqsync(value: object) -> bool:
     return str(getattr(value, "__module__", "")).startswith("seqsync.")
 
 
-def _has_stock_class(module: nn.Module) -> bool:
+def _is_of_pytorch(forward: object) -> bool:
     """Returns False if a subclass or a patch of the class has replaced PyTorch's `forward`."""
-    source = getattr(type(module).forward, "__globals__", {}).get("__name__")
+    source = getattr(forward, "__globals__", {}).get("__name__")
     return any(source == kind.__module__ for kind in _MODULES)
 
 
@@ -211,7 +237,7 @@ def _encoder(
     inner = list(encoder.layers.modules())
     if any(map(hooks.is_followed, [None, *inner])):
         raise _NeedsWhole("the hooks on its layers get nested tensors")
-    if not all(_has_stock_class(x) for x in inner if isinstance(x, _MODULES)):
+    if not all(_is_of_pytorch(type(x).forward) for x in inner if isinstance(x, _MODULES)):
         raise _NeedsWhole("the own forward of its layers gets nested tensors")
 
     lengths = full_tensor(src_key_padding_mask).logical_not().sum(1, keepdim=True)

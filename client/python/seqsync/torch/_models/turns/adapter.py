@@ -187,10 +187,6 @@ def reports() -> list[tuple[TurnAdapter, Report]]:
     return [(x, x.record.report(x.context.module, x.latest)) for x in adapters]
 
 
-def is_parallelized_by_script(model: nn.Module) -> bool:
-    return not isinstance(Adapter.of(model), TurnAdapter | None)
-
-
 def adapters_for(
     models: Iterable[nn.Module],
     cp_size: int | None,

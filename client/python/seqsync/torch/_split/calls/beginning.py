@@ -51,8 +51,8 @@ class _Summary(NamedTuple):
 
     @classmethod
     def of(cls, row: Sequence[int]) -> _Summary:
-        count = len(cls._fields) - 1
-        return cls._make([*row[:count], Cost(*row[count:])])
+        size, kind, waits, needs_own, skips, is_mixed, fits_whole, defers, *cost = row
+        return cls(size, kind, waits, needs_own, skips, is_mixed, fits_whole, defers, Cost(*cost))
 
 
 def begin(

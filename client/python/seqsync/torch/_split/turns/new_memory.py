@@ -38,10 +38,11 @@ class _ZeroedMemory(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        result = func(*args, **(kwargs or {}))
+        kwargs = kwargs or {}
+        result = func(*args, **kwargs, **compat.dropped_arguments(func, kwargs))
         if torch.compiler.is_dynamo_compiling():  # the model has begun to compile inside this call
             return result
-        is_new = type(result) is Tensor and func in _ALLOCATORS and "out" not in (kwargs or ())
+        is_new = type(result) is Tensor and func in _ALLOCATORS and "out" not in kwargs
         if is_new and operand_log.is_called_by_model():
             _fill_with_zeros(result)
         return result
