@@ -239,7 +239,7 @@ def in_dispatch_mode(compat):
 USES = {
     "PROFILER": lambda compat: compat.is_profiling(),
     "RETAIN_GRAPH": lambda compat: compat.may_retain_graph(),
-    "SAVES": lambda _: writes.stopping_at_files(),
+    "SAVES": lambda _: writes.stopping_at_files(only_appends=False),
     "SELECTIVE": in_dispatch_mode,
     "STORAGE_USERS": lambda compat: compat.owns_storage(torch.ones(1)),
     "TRANSFORMS": in_vmap,

@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 import torch
 from torch import nn
+from torch.nn import functional as F
 from turns.support import launch as launch
 from turns.support import set_variable
 
@@ -113,6 +114,29 @@ class Sharing:
             note(job, scale.grad if target else scale)
 
 
+def argument_with_a_gradient(job):
+    model = job.wrap(Net)
+    leaf = job.batch().requires_grad_()
+    x = 2 * leaf
+    main, view = model(x, lambda net, x, h: (h + x.add_(1), x[:, 2:]))
+    view.mul_(0.5)
+    job.backward(main.square().mean() + x.cos().mean(), model)
+    job.step(model)
+    note(job, x)
+    note(job, leaf.grad)
+
+
+def weighted_loss_of_lazy_results(job):
+    model = job.wrap(Net)
+    _, *results = model(job.batch(), lambda net, x, h: (h.mean(-1), h, net.head(h)))
+    losses = [F.l1_loss(x, torch.ones(x.shape), weight=torch.rand(x.shape) ** 8) for x in results]
+    job.backward(sum(losses), model)
+    job.step(model)
+
+
+weighted_loss_of_lazy_results.warning = Sharing.warning
+
+
 def writes_to_lists(job):
     model = job.wrap(Net)
     main, h, logits = model(job.batch(), lambda net, x, h: (h.mean(-1), h, net.head(h)))
@@ -209,6 +233,15 @@ def test_all_kinds_of_sharing(launch, is_large):
         Sharing(habit="replay" if is_large else "short"),
     )
     launch(*[with_small_limits][:is_large], *on_ddp(*loops))
+
+
+def test_an_argument_with_a_gradient(launch):
+    launch(*on_ddp(argument_with_a_gradient))
+
+
+@thorough
+def test_a_loss_on_a_lazy_result_keeps_its_weight(launch):
+    launch(with_small_limits, *on_ddp(weighted_loss_of_lazy_results))
 
 
 @thorough

@@ -370,18 +370,19 @@ def without_function_modes() -> Iterator[None]:
         yield
 
 
-def dropped_arguments(func: object, kwargs: dict[str, Any]) -> dict[str, Any]:
-    """Returns the options of the running call of `func` that `__torch_function__` does not get.
+def all_options(func: object, kwargs: dict[str, Any] | None) -> dict[str, Any]:
+    """Returns the `kwargs` of `__torch_function__`, with those that PyTorch has dropped.
 
     `F.l1_loss` forgets to pass its `weight` on, so only its frame has that.
     """
+    kwargs = kwargs or {}
     if func is not nn.functional.l1_loss or "weight" in kwargs:
-        return {}
+        return kwargs
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         is_loss = frame.f_code is nn.functional.l1_loss.__code__
         if is_loss and frame.f_locals.get("weight") is not None:
-            return {"weight": frame.f_locals["weight"]}
-    return {}
+            return kwargs | {"weight": frame.f_locals["weight"]}
+    return kwargs
 
 
 PLAIN = Tensor, torch._subclasses.FakeTensor  # the latter stands for a plain tensor in a rehearsal

@@ -38,7 +38,7 @@ from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.mismatches import Modes
-from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.interop import block
 from seqsync.torch._sharded.lone_reads.reads import share
 from seqsync.torch._sharded.tensor import full_tensor, is_split
@@ -201,7 +201,11 @@ def common_batch(
     group = adapter.context.runtime.group
     replicated = dict(inputs)
     for name, x in inputs.items():
-        if type(x) is Tensor:
+        if type(x) is not Tensor or not x.requires_grad:
+            continue
+        if running.turn and running.turn.module is module:  # it is a copy, whose writes are watched
+            group.average_gradient(x)
+        else:
             replicated[name] = group.replicate(x)
     return CommonBatch(replicated, Hints(is_submodule=module not in adapter.roots))
 

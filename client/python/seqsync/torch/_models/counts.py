@@ -109,8 +109,8 @@ class Counting(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: object, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        kwargs = kwargs or {}
-        result = func(*args, **kwargs, **compat.dropped_arguments(func, kwargs))
+        kwargs = compat.all_options(func, kwargs)
+        result = func(*args, **kwargs)
         if torch.compiler.is_compiling() or func not in _OPERATORS:
             return result
         count, names = _OPERATORS[func]

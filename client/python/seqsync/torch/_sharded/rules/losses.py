@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch._internals.compat import dropped_arguments, in_checkpoint
+from seqsync.torch._internals.compat import all_options, in_checkpoint
 from seqsync.torch._sharded.logits import head
 from seqsync.torch._sharded.operators import Op, query, rule
 from seqsync.torch._sharded.rules.labels import run_on_shards
@@ -44,8 +44,10 @@ def _unreduced(op: Op) -> Op:
 @query("l1_loss")
 def with_its_weight(op: Op) -> object:
     """Dispatches the loss again if PyTorch has dropped its weight."""
-    dropped = dropped_arguments(op.func, op.kwargs)
-    return Sharded.on_function(op.func, op.args, op.kwargs | dropped) if dropped else NotImplemented
+    kwargs = all_options(op.func, op.kwargs)
+    if len(kwargs) == len(op.kwargs):
+        return NotImplemented
+    return Sharded.on_function(op.func, op.args, kwargs)
 
 
 @rule(

@@ -137,7 +137,7 @@ class LazyTensor(Uncomputed, SentLate):
     def __torch_function__(
         cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        kwargs = kwargs or {}
+        kwargs = compat.all_options(func, kwargs)
         if func in RUN_BACKWARD:
             return run_backward(func, args, kwargs)
         name = name_of(func)
@@ -264,14 +264,21 @@ def _run_without_loading(operator: Any, args: Sequence[Any], kwargs: dict[str, A
     if source.is_borrowed and (name != "aten::clone" or kwargs.get("memory_format")):
         return NotImplemented
     if operator.is_view and not any(isinstance(each, Tensor | torch.dtype) for each in rest):
-        views = operator(x.geometry, *rest, **kwargs)
-        are_usual = all(_is_usual_view(x, view) for view in compat.tree_leaves(views))
-        has_strides = any(each.name == "stride" for each in schema.arguments)  # unlike a copy's
-        repeat = None if has_strides else lambda copy: operator(copy, *rest, **kwargs)
-        return _views_of(x, views, repeat) if are_usual else NotImplemented
+        return _view_without_loading(operator, x, rest, kwargs)
     if name not in ("aten::clone", "aten::_to_copy") or kwargs.get("pin_memory"):
         return NotImplemented
     return _copy_without_loading(x, source, device, kwargs)
+
+
+def _view_without_loading(
+    operator: Any, x: LazyTensor, rest: Sequence[Any], kwargs: dict[str, Any]
+) -> Any:
+    views = operator(x.geometry, *rest, **kwargs)
+    if not all(_is_usual_view(x, view) for view in compat.tree_leaves(views)):
+        return NotImplemented
+    if any(each.name == "stride" for each in compat.schema_of(operator).arguments):
+        return _views_of(x, views, None)  # the copy of `x` has other strides
+    return _views_of(x, views, lambda copy: operator(copy, *rest, **kwargs))
 
 
 def _copy_without_loading(

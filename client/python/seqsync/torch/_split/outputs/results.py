@@ -62,10 +62,10 @@ class Results:
         replace_cache: Callable[[int, object], object] | None = None,
         owner: int = 0,
     ) -> None:
-        common = _common_paths(group, edits)
+        common = {path: edits[path] for path in _common_paths(group, edits)}
         self._other_edits = {path: x for path, x in edits.items() if path not in common}
         packed = pack(
-            (value, {path: edits[path] for path in common}, [given[i] for i in written]),
+            (value, common, [given[i] for i in written]),
             "an output of the model",
             keeps=lambda x: callable(x) or (replace_cache is not None and is_cache(x)),
         )
@@ -77,13 +77,9 @@ class Results:
         self._heads: list[tuple[Formula, list[int]] | None] = []
         self.tensors: list[Tensor] = []
         self.large = Deliveries(group, owner)  # for which `tensors` has this rank's shards
-        names = _names_of(value, {path: edits[path] for path in common})
+        names = _names_of(value, common)
         with agreed():
-            # Logits that are computed here are no longer deferred for their views either.
-            for x in packed.tensors:
-                if not _parts_of_logits(x)[1]:
-                    logits.computed(x)
-            parts = [(x, *_parts_of_logits(x)) for x in packed.tensors]
+            parts = _with_parts_of_logits(packed.tensors)
             sources = [operands[0] if operands else _source_of(x) for x, _, operands in parts]
             self._are_inner = find_inner(sources)
             tensors = [x if operands else logits.computed(x) for x, _, operands in parts]
@@ -179,6 +175,14 @@ def _with_stand_ins(
     """Returns `references` with a stand-in for each KV cache."""
     numbers = itertools.count()
     return [replace(next(numbers), x) if replace and is_cache(x) else x for x in references]
+
+
+def _with_parts_of_logits(tensors: list[Tensor]) -> list[tuple[Tensor, Formula, Sequence[Tensor]]]:
+    """First computes the logits that have no formula, which ends the deferral of their views."""
+    for x in tensors:
+        if not _parts_of_logits(x)[1]:
+            logits.computed(x)
+    return [(x, *_parts_of_logits(x)) for x in tensors]
 
 
 def _parts_of_logits(x: Tensor) -> tuple[Formula, Sequence[Tensor]]:

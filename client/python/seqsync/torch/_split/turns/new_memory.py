@@ -38,8 +38,8 @@ class _ZeroedMemory(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        kwargs = kwargs or {}
-        result = func(*args, **kwargs, **compat.dropped_arguments(func, kwargs))
+        kwargs = compat.all_options(func, kwargs)
+        result = func(*args, **kwargs)
         if torch.compiler.is_dynamo_compiling():  # the model has begun to compile inside this call
             return result
         is_new = type(result) is Tensor and func in _ALLOCATORS and "out" not in kwargs

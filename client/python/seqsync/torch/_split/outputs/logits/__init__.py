@@ -158,7 +158,7 @@ class OwnLogits(TermTensor, UncomputedLogits):
     def __torch_function__(
         cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        kwargs = kwargs or {}
+        kwargs = compat.all_options(func, kwargs)
         result = reductions.apply(func, args, kwargs)
         if result is not NotImplemented:
             return result
