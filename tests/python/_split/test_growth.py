@@ -269,8 +269,16 @@ def entry_has_another_name(job, size):
 
 
 def only_on_rank_0(job, size):
-    attributes = {"history": numbers(job, size)} if job.rank == 0 else {}
-    train_with_gain(job, lambda net: getattr(net, "history", [1])[-1], **attributes)
+    def gain_of(net):
+        gain = getattr(net, "history", [1])[-1] + getattr(net, "table", {"a": [1]})["a"][-1]
+        net.logs["train"].setdefault("loss", [0.5]).append(gain)
+        return gain * net.logs["train"]["loss"][-2]
+
+    attributes = {"logs": {"train": {}}}
+    if job.rank == 0:
+        attributes = {"history": numbers(job, size), "table": {"a": numbers(job, size)}}
+        attributes["logs"] = {"train": {"loss": numbers(job, size)}}
+    job.log += train_with_gain(job, gain_of, **attributes).logs["train"]["loss"]
 
 
 def read_by_a_hook_of_rank_0(job, size):
@@ -412,7 +420,11 @@ OTHERS = (
 
 
 def test_containers_that_are_large_on_one_rank(launch):
-    launch(compare, 2, cases("DDP", (200, 9), read_in_part, written_by_a_thread, keeps_its_class))
+    launch(
+        compare,
+        2,
+        cases("DDP", (200, 9), read_in_part, written_by_a_thread, keeps_its_class, only_on_rank_0),
+    )
 
 
 @pytest.mark.thorough
@@ -463,10 +475,13 @@ def entries_pickled_in_a_step():
     net = job.nets[0]
     net.history = {"loss": numbers(job, 5000), "norm": tensors(job, 300)}
     net.samples = list(map(Sample, numbers(job, 1000)))
+    net.logs = defaultdict(list, {"train": numbers(job, 300)} if job.rank == 0 else {})
 
     def loss_of(x, step):
         net.history["loss"].append(step + job.rank / 2)
         net.history["norm"].append(x.norm())
+        if job.rank == 0:
+            net.logs["train"].append(step)
         net.samples.append(Sample(step + job.rank / 2))
         return error(model(x), x)
 
@@ -477,7 +492,7 @@ def entries_pickled_in_a_step():
 
 
 def test_only_the_tail_of_a_history_is_sent(launch):
-    assert launch(entries_pickled_in_a_step) == [6, 6]
+    assert launch(entries_pickled_in_a_step) == [7, 7]
 
 
 def warnings_with_a_long_history():

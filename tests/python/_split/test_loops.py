@@ -21,6 +21,7 @@ import seqsync.torch
 from _split import loops, states, weights
 from _split.support import PROBES, WIDTH, Job, Net, compare, count, error, expecting, run
 from seqsync.torch._core.consistency import handshakes
+from seqsync.torch._split.backward import weight_hooks
 
 pytestmark = pytest.mark.slow
 
@@ -203,7 +204,8 @@ def _gradients():
 
     dist.all_reduce = averaging  # an unknown hook would get each rank's own gradients
     model.register_comm_hook(None, default_hooks.allreduce_hook)
-    for p in model.parameters():  # a hook on the weight itself would run once, after all turns
+    weight_hooks.find = lambda *_, **__: []  # which would have these run once, after all turns
+    for p in model.parameters():
         node = torch.autograd.graph.get_gradient_edge(p).node
         node.register_hook(functools.partial(count_gradients, p))
     for i in range(6):

@@ -46,7 +46,7 @@ from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models.sending import contents, objects
 from seqsync.torch._models.sending.contents import Names
 from seqsync.torch._models.sending.packing import SentLate
-from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable
+from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable, is_scalar
 from seqsync.torch._split.state import other_threads
 from seqsync.torch._split.state.large import sizes
 
@@ -68,6 +68,7 @@ _HOOK_TABLES = sorted(
     for name, table in vars(nn.Module()).items()
     if isinstance(table, dict) and "hooks" in name and "state_dict" not in name
 )
+_DATA = Tensor, np.ndarray, *CONTAINERS
 _NAMESPACES = argparse.Namespace, types.SimpleNamespace, threading.local
 _MACHINES = concurrent.futures.Executor, threading.Thread, torch.Stream, torch.cuda.Stream
 
@@ -228,7 +229,7 @@ class Reach:
                 scalars[key] = x
             elif self._add_if_large(f"{path}.{key}", x, (path, key)):
                 continue
-            elif _can_be_sent(x):
+            elif _can_be_sent(x) and not is_parent(f"{path}.{key}", self._as_large):
                 self._add_data(path, key, x)
             elif type(x) is Tensor and is_data(x):
                 self.unsent[f"{path}.{key}"] = x
@@ -437,9 +438,17 @@ def shown(path: str) -> str:
     return path.removeprefix("function ").replace(" buffers", "").lstrip(".")
 
 
+def is_parent(path: str, others: Iterable[str]) -> bool:
+    return any(x.startswith(f"{path}.") for x in others)
+
+
 def _shape_of(x: Any) -> object:
-    keys = list(x) if isinstance(x, dict) else []
-    return len(x), [key for key in keys if isinstance(key, str | int)]
+    """Returns the length of `x`, or the keys of the values that a table cannot lend."""
+    if not isinstance(x, dict):
+        return len(x)
+    named = {k: y for k, y in contents.read(x).items() if type(k) in SCALARS}
+    keys = [k for k, y in named.items() if not (is_scalar(y) or isinstance(y, _DATA))]
+    return keys, len(x) - len(named)
 
 
 def _attributes_of(module: nn.Module) -> dict[str, Any] | Names:

@@ -29,7 +29,7 @@ from seqsync.torch._split.phases import OfferTerms
 from seqsync.torch._split.short.limits import Limits
 from seqsync.torch._split.state.frozen import FrozenWeights
 from seqsync.torch._split.state.large.lending import LargeCache
-from seqsync.torch._split.state.reach import Reach, mutables_in, shown
+from seqsync.torch._split.state.reach import Reach, is_parent, mutables_in, shown
 from seqsync.torch._split.state.saved import SavedState
 from seqsync.torch._split.turns.threads import Surroundings
 from seqsync.torch._transport.memory import Download
@@ -177,8 +177,15 @@ class Request:
         by_rank = group.numbers(zlib.crc32(repr(reach.shapes).encode()), *hints)
         shapes, *all_hints = zip(*by_rank, strict=True)
         self.may_read_alone, self.may_observe_logits = map(any, all_hints)
-        differing = snapshot.differing(group, reach.shapes) if len(set(shapes)) > 1 else set()
-        return Reach(self.module, others, differing) if differing - reach.large.keys() else reach
+        if len(set(shapes)) == 1:
+            return reach
+        # The innermost come first, so that a dict of histories still sends only their tails.
+        paths = snapshot.differing(group, reach.shapes)
+        paths -= {x for x in paths if is_parent(x, paths)}
+        if paths - reach.large.keys():
+            reach = Reach(self.module, others, paths)
+        outer = snapshot.differing(group, reach.shapes) - paths
+        return Reach(self.module, others, paths | outer) if outer - reach.large.keys() else reach
 
     def _may_repeat_whole(self, offer: OfferTerms) -> bool:
         """Returns whether a checkpoint, or one rank's backward pass, may repeat the call."""

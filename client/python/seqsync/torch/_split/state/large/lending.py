@@ -255,13 +255,12 @@ class LargeState:
         return share if cache.is_slow and was_slow else None
 
     def _warn(self, share: float) -> None:
-        large = self._reach.large
-        objects = Counter({path: len(x) for path, x in large.items()})
+        entries = Counter({path: len(x) for path, x in self._reach.large.items()})
         for chunk in self._watched:
-            objects[chunk.path] += len(chunk.opaque) + sum(map(len, chunk.saved.values()))
-        [(path, _)] = objects.most_common(1)
+            entries[chunk.path] += sum(map(len, chunk.saved.values()))
+        [(path, count)] = entries.most_common(1)
         warn(
-            f"{shown(path)} has {len(large[path]):,} entries, and saving the model's large "
+            f"{shown(path)} has {count:,} entries, and saving the model's large "
             f"containers for the turns takes {share:.0%} of a step; shorten it, or keep it where "
             "the model and its hooks do not refer to it",
             key="slow containers",
