@@ -229,13 +229,13 @@ def entries_change_in_place(job, size):
 
     def gain_of(net):
         net.ring[net.step].add_(net.ring[net.step - 1])
-        net.shadow[1].data.mul_(0.5)
+        net.shadow[1].data.mul_(0.5 if net.step else 1)
         net.records[net.step]["lengths"].append(net.first.bias.detach().sum())
         net.arrays[net.step] += 1
         return (net.ring[net.step] + net.shadow[1] + net.arrays[0][0] + net.ring[-2]) / 4
 
     def after_call(net):
-        net.ring[-2] += 0.1
+        net.ring[-2].data += 0.1
         net.arrays[0] *= 0.5
 
     net = train_with_gain(
@@ -261,6 +261,29 @@ def too_large_to_send(job, size):
     with mock.patch.object(lending, "SENT_BYTES", 16):
         net = train_with_gain(job, gain_of, bank=[x + 1 for x in tensors(job, size)])
     job.log += map(float, net.bank)
+
+
+def oldest_entries_leave(job, size):
+    def gain_of(net):
+        net.todo.discard(net.step)
+        return min(net.todo) + len(net.sparse) % 3
+
+    sparse = [torch.eye(2).to_sparse() for _ in range(200)]
+    job.log += sorted(train_with_gain(job, gain_of, todo=set(range(size)), sparse=sparse).todo)
+
+
+class Callback:
+    def note(self):
+        LOSSES.append(1)
+
+
+def callback_on_rank_0(job, size):
+    def gain_of(net):
+        return 1 + len([callback.note() for callback in net.callbacks])
+
+    LOSSES.clear()
+    train_with_gain(job, gain_of, callbacks=[Callback()] if job.rank == 0 else [])
+    job.log.append(len(LOSSES))
 
 
 def entry_has_another_name(job, size):
@@ -371,6 +394,32 @@ def written_by_a_thread(job, size, call_appends=False):
     job.log += [*drained, *net.inbox]
 
 
+def thread_on_rank_0(job, size):
+    """Only that rank knows that a thread uses the lists. The call does not."""
+    model = job.wrap()
+    net = job.nets[0]
+    net.records = numbers(job, size)
+    net.inbox = numbers(job, size)
+    with logger(net) if job.rank == 0 else contextlib.nullcontext((int, [])) as (run_once, drained):
+        is_due = threading.Event()
+
+        def hook(*_):
+            if is_due.is_set():
+                is_due.clear()
+                run_once()
+
+        net.first.register_forward_hook(hook)
+        train(job, model, lambda x, _: is_due.set() or error(model(x), x))
+    job.log += [*drained, *net.inbox]
+
+
+def read_by_a_thread_too(job, size):
+    """A constant list is no obstacle. A dict that differs is one, and the layers take the turns."""
+    attributes = {"records": [0.5] * 3, "inbox": {"gain": 1 + job.rank * (size > 100)}}
+    with logger(None):
+        train_with_gain(job, lambda net: net.records[0] * net.inbox["gain"], **attributes)
+
+
 def drained_by_a_thread(job, size):
     """The model's own code then runs once on each rank, and its layers take the turns."""
     written_by_a_thread(job, size, call_appends=True)
@@ -415,7 +464,8 @@ USUAL = appended, read_in_part, read_late, written_by_a_thread
 OTHERS = (
     *(read_whole, read_in_c, copy_of_a_set, changed_in_c, entry_has_another_name, only_on_rank_0),
     *(read_by_a_hook_of_rank_0, read_in_a_checkpoint, keeps_its_class, drained_by_a_thread),
-    *(entries_change_in_place, too_large_to_send),
+    *(entries_change_in_place, too_large_to_send, oldest_entries_leave, callback_on_rank_0),
+    *(thread_on_rank_0, read_by_a_thread_too),
 )
 
 

@@ -66,6 +66,7 @@ SHARING = {
     "two small views": beside(lambda h: (h[:, 0], h[:, :2])),
     "two large views": beside(lambda h: (h[:, 1:], h[:, :-1])),
     "two views, one detached": beside(lambda h: (h.detach()[:, 1:], h[..., 3])),
+    "many views": beside(lambda h: (*h.unbind(1)[::-1], h[:, :2])),
     "an attribute": in_an_attribute,
     "a whole tensor": of_a_mean(lambda x: (x, x[:, 3:])),
     "two views of a whole tensor": of_a_mean(lambda x: (x[:, :9], x[:, 3:])),
@@ -177,6 +178,15 @@ def to_outputs(net, x, h):
     return h.mean(-1), totals[0], totals[1][:, 3], totals[2]
 
 
+def through_data(net, x, h):
+    def hook(grad):
+        total.data.add_(grad.abs().sum_to_size(total.shape))
+
+    total = net.total = torch.zeros(WIDTH)
+    h.register_hook(hook)
+    return (h.mean(-1),)
+
+
 def to_the_argument(net, x, h):
     add_gradient(h, x)
     return (h.mean(-1),)
@@ -191,13 +201,13 @@ class Hooks:
 
     def __call__(self, job):
         model = job.wrap(Net)
-        for make in (to_outputs, to_the_argument, *[to_an_attribute] * 3):
+        for make in (through_data, to_outputs, to_the_argument, *[to_an_attribute] * 3):
             x = job.batch(40)
             main, *others = model(x, make)
             loss = job.gathered(main.square().mean(), self.habit == "replay")
             job.backward(loss, model)
             job.step(model)
-            for y in (x, *others, job.nets[0].kept):
+            for y in (x, *others, job.nets[0].kept, job.nets[0].total):
                 note(job, x if y is None else y)
 
 

@@ -72,7 +72,7 @@ class Items(NamedTuple):
 
     are_appended: bool  # or else they replace all
     items: list[Any]
-    dropped: int = 0  # so many of the oldest items leave, as from a sliding window
+    dropped: tuple[Any, ...] = ()  # the oldest items, if they leave as from a sliding window
 
 
 Edit = dict[Any, Any] | Items  # the former has the new value of each changed key
@@ -177,12 +177,14 @@ def edit_between(old: Any, new: Any) -> Edit:
     for dropped in range(min(len(old), _DROPPED_MAX) or 1):
         kept = len(old) - dropped
         if len(new) >= kept and all(map(operator.is_, itertools.islice(old, dropped, None), new)):
-            return Items(True, new[kept:], dropped)
+            return Items(True, new[kept:], tuple(old[:dropped]))
     return Items(False, new)
 
 
 def is_change(edit: Edit) -> bool:
-    return edit != Items(True, []) if isinstance(edit, Items) else bool(edit)
+    if isinstance(edit, Items):
+        return bool(edit.items or edit.dropped or not edit.are_appended)
+    return bool(edit)
 
 
 def ordered_edit_between(old: Any, new: Any) -> Edit:
@@ -205,9 +207,13 @@ def apply(x: Any, edit: Edit) -> None:
     if isinstance(edit, Items):
         if not edit.are_appended:
             x.clear()
-        for _ in range(min(edit.dropped, len(x))):
+        if isinstance(x, set):
+            x.difference_update(edit.dropped)
+            x.update(edit.items)
+            return
+        for _ in edit.dropped[: len(x)]:
             del x[0]
-        (x.update if isinstance(x, set) else x.extend)(edit.items)
+        x.extend(edit.items)
         return
     for key, value in edit.items():
         if key is not Key.ORDER:

@@ -31,6 +31,7 @@ from seqsync.torch._split.short.limits import Fit
 from seqsync.torch._split.short.planner import TurnPlan, cost_of_turn
 from seqsync.torch._split.short.tokens import samples_in, sizes_of
 from seqsync.torch._split.state import frozen
+from seqsync.torch._split.state.reach import shown
 from seqsync.torch._split.turns import holding, request, signals
 from seqsync.torch._split.turns.failures import Retry
 from seqsync.torch._split.turns.relay import CallInTurns
@@ -114,8 +115,6 @@ def _packed_arguments(model: WatchedModel, module: nn.Module, inputs: Inputs) ->
         obstacle = ObstacleError(reason, Inside.NOTHING)
     if model.reducer.communicates and (reason := weight_hooks.obstacle_in_zero(module)):
         obstacle = ObstacleError(reason, Inside.NOTHING)
-    if reason := None if obstacle else obstacles.in_threads(module, model.large_caches[module]):
-        obstacle = ObstacleError(reason)
     if obstacle is None:
         try:
             return request.pack_arguments(inputs, streams.device_of(model.runtime.device))
@@ -191,6 +190,7 @@ def _agree(
         runtime, module, method, inputs, arguments, *earlier, state.offer, fsdp1_call, hooks
     )
     _check_weights(model, saved, any(x.has_skipped_weights for x in summaries))
+    _check_threads(model, saved)
     saved.needs_padding = not (step and step.reads_only_loss)
     saved.limits = limits
     saved.position = fitting.position_of_call(model)
@@ -226,6 +226,15 @@ def _check_weights(model: WatchedModel, saved: request.Request, are_some_skipped
     # As long as the weights are equal, the script may be averaging those gradients itself.
     if are_some_skipped and frozen.differ(model.runtime, saved.trainable(), exactly=True):
         raise ObstacleError(obstacles.NO_LONGER_AVERAGED, Inside.NOTHING)
+
+
+def _check_threads(model: WatchedModel, saved: request.Request) -> None:
+    """Raises if another thread would find other ranks' entries in a container. Collective."""
+    if saved.shares_containers or (model.communicates and model.has_several_groups):
+        path = saved.state.large.conflict()
+        if any(flag for flag, *_ in model.meet(Meeting.CALL, 0, path is not None)):
+            name = shown(path) if path else "a container on another rank"
+            raise ObstacleError(f"both the model and another thread use {name}")
 
 
 def _in_turns(

@@ -9,9 +9,6 @@ import math
 import torch
 from torch import nn
 
-from seqsync.torch._split.state.large.lending import LargeCache
-from seqsync.torch._split.state.reach import Reach, shown, uses_of_threads
-
 CHECKPOINTED = "it is checkpointed as a whole; checkpoint its layers"
 NEVER_AVERAGED = (
     "the ranks train different weights, so the script does not seem to average its gradients. "
@@ -97,17 +94,6 @@ def is_redirected(module: nn.Module) -> bool:
 def is_lazy(module: nn.Module) -> bool:
     """Returns whether `module` has a lazy layer, whose first call creates its weights."""
     return any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers())))
-
-
-def in_threads(module: nn.Module, cache: LargeCache) -> str | None:
-    """Returns the reason if another thread would find a turn's entries in a container of the call.
-
-    A dict usually holds settings, and so counts only once a pass has changed it.
-    """
-    for path, x in Reach(module).shared.items() if uses_of_threads() else ():
-        if not isinstance(x, dict) or path in cache.edited:
-            return f"another thread uses {shown(path)} too, and would see other ranks' entries"
-    return None
 
 
 def check_layers(module: nn.Module) -> None:

@@ -29,6 +29,8 @@ from seqsync.torch._sharded.tensor import Sharded, ViewFamily, full_tensor, is_s
 from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.lazy import LazyTensor
 
+_COMPARED_MAX = 16  # more views of one base count as overlapping, which spares comparing all pairs
+
 Steps = tuple[ViewStep, ...]
 # The family of a result and the steps from its root. A split tensor without views is its own root.
 Place = tuple[ViewFamily | Tensor, Steps]
@@ -254,6 +256,8 @@ def _steps_to(x: Tensor, base: Tensor, is_detached: bool) -> Steps:
 
 def _overlapping(tensors: Mapping[int, Tensor]) -> list[list[int]]:
     """Returns the groups of positions within which a write to one tensor may change another."""
+    if len(tensors) > _COMPARED_MAX:
+        return [list(tensors)]
     groups: list[list[int]] = []
     for i, x in tensors.items():
         met = [group for group in groups if any(_may_overlap(x, tensors[j]) for j in group)]

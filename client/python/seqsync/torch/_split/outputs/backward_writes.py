@@ -19,34 +19,43 @@ from torch.utils.weak import WeakIdKeyDictionary
 from seqsync._patches import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
+from seqsync.torch._models.outputs import LARGE_BYTES
 from seqsync.torch._models.sending.packing import is_dense
 from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, repeat_view
 from seqsync.torch._split.outputs.aliases import Place, Steps, fill
 from seqsync.torch._split.outputs.lazy import LazyTensor
+from seqsync.torch._transport.memory import checksums
 
 # By position, a tensor with the new values, and the steps that lead from it to the written view.
 Writes = dict[int, tuple[Tensor, Steps]]
 
 
 class TurnTensors:
-    """Watches the `results` and the `given` tensors of a forward pass. See `places_of`."""
+    """Watches the `results` of a forward pass, its `given` tensors, and its `unsent` results."""
 
     def __init__(
-        self, results: Sequence[Tensor], given: Sequence[Tensor], places: Mapping[int, Place]
+        self,
+        results: Sequence[Tensor],
+        given: Sequence[Tensor],
+        unsent: Sequence[Tensor],
+        places: Mapping[int, Place],
     ) -> None:
-        self._results = len(results)
+        self._given = range(len(results), len(results) + len(given))
         self._whole: dict[int, weakref.ref[Tensor]] = {}
         self._views = WeakIdKeyDictionary()  # the steps by position, for each root or family
-        for i, x in enumerate((*results, *given)):
+        for i, x in enumerate((*results, *given, *unsent)):
             root, steps = places.get(i) or (full_tensor(x), ())
             self._views.setdefault(root, {})[i] = steps
             if i not in places:
                 self._whole[i] = weakref.ref(full_tensor(x))
 
     @contextlib.contextmanager
-    def watching(self) -> Iterator[Writes]:
-        """Surrounds a backward pass. On exit, the result has what that may have written."""
+    def watching(self, has_hooks: bool) -> Iterator[Writes]:
+        """Surrounds a backward pass. On exit, the result has what that may have written.
+
+        If the model `has_hooks`, it also reads small tensors, which shows writes through `.data`.
+        """
         writes: Writes = {}
 
         def note(x: Sharded) -> None:
@@ -55,35 +64,36 @@ class TurnTensors:
                 for i, steps in self._views.get(key, {}).items() if key is not None else ():
                     writes[i] = root, steps
 
-        before = [(i, x, _stamp(x)) for i, x in _alive(self._whole)]
+        before = [(i, x, _stamp(x, has_hooks)) for i, x in _alive(self._whole)]
         with patched(views, "note_write", note):
             yield writes
         for i, x, stamp in before:
-            if _stamp(x) != stamp:
+            if _stamp(x, has_hooks) != stamp:
                 writes.setdefault(i, (x, ()))
 
     @contextlib.contextmanager
     def preserved(self) -> Iterator[None]:
         """Surrounds a backward pass that the plain run lacks. The script has the whole results."""
-        results = [x for i, x in _alive(self._whole) if i < self._results and is_dense(x)]
+        results = [x for i, x in _alive(self._whole) if i not in self._given and is_dense(x)]
         results = [x for x in results if not x.is_inference()]
-        saved = [(x, x.detach().clone(), compat.write_count(x)) for x in results]
+        saved = [(x, x.detach().clone()) for x in results]
         with contextlib.ExitStack() as stack:
             for x in results:
                 stack.enter_context(compat.keeping_write_count(x))
             yield
-            for x, values, write_count in saved:
-                if compat.write_count(x) != write_count:
-                    fill(x, values)
+            for x, values in saved:
+                fill(x, values)
 
 
 def _alive(references: Mapping[int, weakref.ref[Tensor]]) -> list[tuple[int, Tensor]]:
     return [(i, x) for i, reference in references.items() if (x := reference()) is not None]
 
 
-def _stamp(x: Tensor) -> tuple[int, ...]:
-    uses = (id(x.memory), x.memory.direct_uses) if isinstance(x, LazyTensor) else ()
-    return compat.write_count(x), *uses
+def _stamp(x: Tensor, reads_values: bool) -> tuple[int, ...]:
+    if isinstance(x, LazyTensor):
+        return compat.write_count(x), id(x.memory), x.memory.direct_uses
+    is_read = reads_values and is_dense(x) and x.nbytes < LARGE_BYTES
+    return compat.write_count(x), *checksums([x.detach()] if is_read else [])
 
 
 class ScriptTensors:

@@ -20,7 +20,7 @@ from seqsync.torch._core.averaging.owners import full_shape
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models import outputs
 from seqsync.torch._models.sending import contents, own_logits
-from seqsync.torch._models.sending.packing import pack
+from seqsync.torch._models.sending.packing import is_dense, pack
 from seqsync.torch._models.sending.snapshot import Edits
 from seqsync.torch._sharded.call import agreed, source_line
 from seqsync.torch._sharded.logits.formula import Formula
@@ -85,7 +85,7 @@ class Results:
             tensors = [x if operands else logits.computed(x) for x, _, operands in parts]
             places = places_of(tensors)
             self._shared = find_shared(tensors, given, places)
-            self.watched = TurnTensors(tensors, given, places)
+            self.watched = TurnTensors(tensors, given, self._unsent(), places)
             main = _main_outputs(value, itertools.compress(packed.tensors, self._are_inner))
             self._add_all(parts, self._with_bases(main, packed.tensors), names)
             others = [(i, x) for i, x in enumerate(packed.tensors) if not self._heads[i]]
@@ -166,7 +166,11 @@ class Results:
         inner = itertools.compress(enumerate(restored), self._are_inner)
         self.inner = InnerOutputs({i: x for i, x in inner if x.requires_grad}, self._with_tap)
         value, edits, _ = self._packed.unpack(restored)
-        return value, self._other_edits | edits, restored
+        return value, self._other_edits | edits, [*restored, *self._unsent()]
+
+    def _unsent(self) -> list[Tensor]:
+        """Returns the plain tensors that the owner gets straight from its first pass."""
+        return list(filter(is_dense, tensors_of([self._other_edits]).values()))
 
 
 def _with_stand_ins(

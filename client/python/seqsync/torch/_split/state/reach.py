@@ -54,6 +54,7 @@ Place = tuple[str, Any]  # the path of a table, and a key
 
 SENT_BYTES = 1 << 28  # of a tensor, or of those in a large container
 _DEPTH_MAX = 100  # attributes and items between a module or a function and an object
+_OUTLET_DEPTH_MAX = 4  # a file beyond that usually belongs to the script's trainer or logger
 _OBJECTS_MAX = 20_000  # that the search visits, with some more for each module
 _OBJECTS_PER_MODULE = 16
 _WAIT_SECONDS = 600.0  # for a thread pool of the model
@@ -86,6 +87,9 @@ class Reach:
         self.places: dict[str, list[Place]] = {}  # at which each of those is, by its path
         self.shapes: dict[str, object] = {}  # see `_add_table`
         self.shared: dict[str, Any] = {}  # the containers that another thread uses too, by path
+        self.unnamed: set[str] = set()  # the paths of large attributes that no call's code names
+        self.left_alone: set[Place] = set()  # since only another thread uses their containers
+        self.classes: set[type] = set()  # of the objects that are no modules
         self.objects: dict[str, Any] = {}  # by path
         self.scalars: dict[str, dict[Any, Any]] = {}  # by the path of their table, and their key
         self.data: dict[Place, Any] = {}  # the other values that can be sent, likewise
@@ -106,14 +110,19 @@ class Reach:
         self._as_large = as_large
         self._paths_of_large: dict[int, str] = {}  # by id
         self._of_threads = uses_of_threads()
-        self._attributes_of_threads: dict[str, str] = {}  # their names, by path
+        self._large_attributes: dict[str, Place] = {}  # by path
         self._add_sharded_weights(module)
         self._add_modules("", module)
         self._pending.extend((f"argument {i}", x, 0) for i, x in enumerate(others))
         self._search()
-        for path, name in self._attributes_of_threads.items():
-            if name not in self._names_in_calls:  # so only that thread and the script use it
-                del self.shared[path], self.large[path]
+        for path, (table, name) in self._large_attributes.items():
+            if name in self._names_in_calls:
+                continue
+            if path in self.shared:
+                self.left_alone.add((table, name))
+                del self.shared[path], self.large[path], self.places[path]
+            elif sizes.is_large(self.large[path]):
+                self.unnamed.add(path)
 
     def _search(self) -> None:
         while self._pending:
@@ -140,9 +149,9 @@ class Reach:
             self._paths_of_large[id(x)] = path
             if is_shared:
                 self.shared[path] = x
-            if is_shared and place and self._has_attributes(place[0]):
-                self._attributes_of_threads[path] = name
-        if place and not is_shared:
+            if place and self._has_attributes(place[0]):
+                self._large_attributes[path] = place
+        if place:
             self.places.setdefault(self._paths_of_large[id(x)], []).append(place)
         return True
 
@@ -274,7 +283,8 @@ class Reach:
     def _enter(self, path: str, x: Any, depth: int) -> None:
         kind: Any = type(x)
         self._seen.add(id(x))
-        self.outlet = self.outlet or _describe_outlet(path, x)
+        if depth <= _OUTLET_DEPTH_MAX:
+            self.outlet = self.outlet or _describe_outlet(path, x)
         if objects.is_function(x):
             self._add_function(path, x)
         elif issubclass(kind, contents.GENERATORS):
@@ -306,6 +316,7 @@ class Reach:
         if package in _packages.PROCESS_OBJECTS:  # such as Lightning's trainer
             return
         self._add_class(type(x), only_named=True)
+        self.classes.add(type(x))
         if not path.startswith("function"):
             self._add_table(path, Names(x, None), dict(vars(x)), depth)
         elif type(x) in _NAMESPACES or self._is_of_script(type(x).__module__):

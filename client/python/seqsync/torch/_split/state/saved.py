@@ -224,6 +224,7 @@ class SavedState:
 
         The owner takes only the copies of tensors with a graph, which are leaves.
         """
+        left_alone = self._reach.left_alone
         view: View = {}
         if not is_own:
             view = {path: x for path, x in lent.generators.items() if path in self._snapshot.saved}
@@ -235,7 +236,7 @@ class SavedState:
             for key in set(self._own_keys(path)).difference(lent.keys[path]):
                 table.pop(key, None)
             for key, value in values.items():
-                if is_own and (path, key) not in lent.with_graph:
+                if (path, key) in left_alone or (is_own and (path, key) not in lent.with_graph):
                     continue
                 inside = dict(mutables_in(f"{path}.{key}", value))
                 own_path = self._paths.get(id(table.get(key)))
@@ -246,7 +247,7 @@ class SavedState:
                 new_objects |= inside
         large_view, replaced, new_containers = self.large.view_of(lent.owner, is_own, device)
         for (path, key), x in replaced.items():
-            if path in self._snapshot.containers:
+            if path in self._snapshot.containers and (path, key) not in left_alone:
                 view.setdefault(path, dict(self._snapshot.saved[path]))[key] = x
         new_containers |= {k: x for k, x in new_objects.items() if not contents.is_opaque(x)}
         return view | large_view, new_containers

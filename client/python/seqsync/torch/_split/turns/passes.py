@@ -240,7 +240,7 @@ class Passes:
         watched = results.watched
         changed: Writes = {}
         for derivative in derivatives:
-            with request.state.installed(end), watched.watching() as by_hooks:
+            with request.state.installed(end), watched.watching(self._has_hooks()) as by_hooks:
                 results = self._differentiate(results, leaves, derivative.unpack())
             changed |= self._on_owner(by_hooks)
 
@@ -371,9 +371,7 @@ class Passes:
             self.large.discard()
         if graph is None or self._graph_version != self._model.graph_version:
             return
-        has_hooks = any(map(_has_backward_hooks, self._request.modules))
-        has_hooks |= self._model.has_tensor_hooks
-        runs_backward |= any(flag for (flag,) in self._group.numbers(has_hooks))
+        runs_backward |= any(flag for (flag,) in self._group.numbers(self._has_hooks()))
         runs_backward &= self._request.has_gradients  # a leaf among the outputs may still need one
         if runs_backward and graph.outputs.handles and not self._model.communicates:
             with (
@@ -390,6 +388,10 @@ class Passes:
             self.check()
             del graph
             self.free_shards()
+
+    def _has_hooks(self) -> bool:
+        """Returns whether the backward pass runs hooks of the model's modules or tensors."""
+        return self._model.has_tensor_hooks or any(map(_has_backward_hooks, self._request.modules))
 
     def free_shards(self) -> None:
         """Frees the outputs that no rank has any longer. Each keeps its shard for a lone read."""
@@ -441,7 +443,7 @@ class Passes:
         with self._in_backward(dtype), self._keeping_gradients():
             with installed as (_, edits), gradients.at_leaves(self._divider(graph.leaves)):
                 streams.set_states(device, random_states)
-                with graph.watched.watching() as changed:
+                with graph.watched.watching(self._has_hooks()) as changed:
                     self._run_backward(loss, graph.leaves, only, is_last)
                 random_states = streams.get_states(device)
             results, tensors = self._send(None, edits)  # a checkpoint has assigned attributes again

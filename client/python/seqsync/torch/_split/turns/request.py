@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import io
+import sys
 import types
 import zlib
 from collections.abc import Callable, Iterator, Sequence
@@ -174,18 +175,25 @@ class Request:
         # Each chooses a costlier route to the same results. A use that they miss raises an error.
         hints = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
         # Any refusal must follow this exchange: only then can all ranks begin the call again.
-        by_rank = group.numbers(zlib.crc32(repr(reach.shapes).encode()), *hints)
+        by_rank = group.numbers(zlib.crc32(repr(reach.shapes).encode()), bool(reach.shared), *hints)
         shapes, *all_hints = zip(*by_rank, strict=True)
-        self.may_read_alone, self.may_observe_logits = map(any, all_hints)
+        self.shares_containers, self.may_read_alone, self.may_observe_logits = map(any, all_hints)
         if len(set(shapes)) == 1:
             return reach
+        # A pass may run the methods of objects that only another rank has.
+        names = group.objects({f"{x.__module__}:{x.__qualname__}" for x in reach.classes})
+        classes = list(map(_class_named, sorted(set.union(*names) - set.intersection(*names))))
+        others = [*others, *classes]
+        outlet = reach.outlet  # the later searches do not enter the containers that differ
         # The innermost come first, so that a dict of histories still sends only their tails.
         paths = snapshot.differing(group, reach.shapes)
         paths -= {x for x in paths if is_parent(x, paths)}
-        if paths - reach.large.keys():
+        if classes or paths - reach.large.keys():
             reach = Reach(self.module, others, paths)
-        outer = snapshot.differing(group, reach.shapes) - paths
-        return Reach(self.module, others, paths | outer) if outer - reach.large.keys() else reach
+        if outer := snapshot.differing(group, reach.shapes) - paths - reach.large.keys():
+            reach = Reach(self.module, others, paths | outer)
+        reach.outlet = outlet
+        return reach
 
     def _may_repeat_whole(self, offer: OfferTerms) -> bool:
         """Returns whether a checkpoint, or one rank's backward pass, may repeat the call."""
@@ -275,6 +283,11 @@ class Request:
         finally:
             for p, flag in changed:
                 p.requires_grad_(not flag)
+
+
+def _class_named(name: str) -> object:
+    module, _, qualified_name = name.partition(":")
+    return getattr(sys.modules.get(module), qualified_name, None)
 
 
 def _parameters_of(modules: Sequence[nn.Module]) -> Iterator[Tensor]:

@@ -9,10 +9,10 @@ So a rank cuts the entries into *chunks*, and pickles each chunk once. The chunk
 the container has the very same objects there, and nothing has changed inside them. The ranks keep
 each other's chunks between calls, and send only those that are new.
 
-A call still makes shallow copies of the whole container. A warning says when that becomes slow.
+Each pass still looks at all entries. A warning says when that becomes slow.
 
-A container is not lent if it cannot be pickled, if its tensors are too large, or if another thread
-uses it. A pass then reads this rank's entries; see Note [Missed state] in reach.py.
+A container is not lent if it cannot be pickled, or if its tensors are too large. A pass then reads
+this rank's entries; see Note [Missed state] in reach.py.
 
 The files:
 

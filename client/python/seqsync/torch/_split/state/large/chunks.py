@@ -8,6 +8,7 @@ import itertools
 import operator
 import pickle
 import zlib
+from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
@@ -17,12 +18,11 @@ from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.containers import SCALARS
-from seqsync.torch._internals import compat
 from seqsync.torch._models.sending import contents
-from seqsync.torch._models.sending.packing import Packed, SentLate, pack
+from seqsync.torch._models.sending.packing import Packed, is_dense, pack
 from seqsync.torch._split.state.reach import mutables_in, shown
 
-_CHUNK_ITEMS = 256
+_CHUNK_ITEMS = 256, 16, 1  # the shorter ones hold the tail, so that an append changes few items
 
 
 class Chunk:
@@ -41,11 +41,12 @@ class Chunk:
         if not SCALARS.issuperset(map(type, items)):
             for inner_path, x in mutables_in(f"{path} from {start} on", tuple(items)):
                 (self.opaque if contents.is_opaque(x) else self.containers)[inner_path] = x
-        self.nbytes = sum(getattr(x, "nbytes", 0) for x in self.opaque.values())
+        self.tensors = {k: x for k, x in self.opaque.items() if type(x) is Tensor and is_dense(x)}
+        arrays = [x for x in self.opaque.values() if isinstance(x, np.ndarray)]
+        self.nbytes = sum(x.nbytes for x in (*self.tensors.values(), *arrays))
         self.has_graph = bool(_needing_gradients(self.opaque.values()))
         self.saved = {path: contents.read(x) for path, x in self.containers.items()}
-        self._counts: dict[str, int] = {}  # of the writes to each tensor
-        self._checksums: dict[str, int] = {}
+        self._checksum = 0  # of the opaque objects, as they are in `data`
 
     @functools.cached_property
     def digest(self) -> bytes:
@@ -60,7 +61,7 @@ class Chunk:
             return False
         elements = list(map(_Elements.of, packed.tensors))
         self.data = pickle.dumps((packed.data, elements, packed.references))
-        self._note_values(packed.tensors, elements)
+        self._checksum = _checksum(self.opaque.values())
         return True
 
     @classmethod
@@ -74,33 +75,27 @@ class Chunk:
             x.register_hook(functools.partial(_refuse_gradient, path))
         chunk = cls(path, start, Packed(pickled, tensors, devices).unpack())
         chunk.data = data
-        chunk._note_values(tensors, elements)
+        chunk._checksum = _checksum(chunk.opaque.values())
         return chunk
-
-    def _note_values(self, tensors: list[Tensor], elements: list[_Elements]) -> None:
-        known = {id(x): zlib.crc32(y.data) for x, y in zip(tensors, elements, strict=True)}
-        for path, x in self.opaque.items():
-            self._checksums[path] = known[id(x)] if id(x) in known else _checksum(x)
-            if isinstance(x, Tensor):
-                self._counts[path] = compat.write_count(x)
 
     def changed_containers(self) -> list[str]:
         """Returns the paths of the containers inside the items that have other contents now."""
         return [k for k, x in self.containers.items() if not contents.holds(x, self.saved[k])]
 
-    def changed_opaque(self, reads_tensors: bool) -> list[str]:
-        """Does the same for the opaque objects, if the chunk is pickled.
+    def has_other_values(self) -> bool:
+        """Returns whether an opaque object has changed since the chunk was pickled.
 
-        PyTorch counts the writes to a tensor, except those through `.data`. Only reading the tensor
-        shows these.
+        It reads them all, since PyTorch does not count a write through `.data`.
         """
-        opaque = self.opaque
-        counted = [k for k, count in self._counts.items() if compat.write_count(opaque[k]) != count]
-        to_read = self._checksums if reads_tensors else self._checksums.keys() - self._counts.keys()
-        return counted + [k for k in to_read if _checksum(opaque[k]) != self._checksums[k]]
+        return bool(self.data and self.opaque) and _checksum(self.opaque.values()) != self._checksum
 
-    def has_changed(self, reads_tensors: bool) -> bool:
-        return bool(self.changed_containers() or self.changed_opaque(reads_tensors))
+    def changed_opaque(self, copy: Chunk) -> list[str]:
+        """Returns the paths of the opaque objects that have other values than in `copy`."""
+        paths = self.opaque.keys() & copy.opaque.keys()
+        return [k for k in paths if _checksum([self.opaque[k]]) != _checksum([copy.opaque[k]])]
+
+    def has_changed(self) -> bool:
+        return bool(self.changed_containers()) or self.has_other_values()
 
     def with_copies_of_graphs(self, copy: Chunk) -> list[Any]:
         """Returns the items, and those of `copy` in place of any that need a gradient."""
@@ -109,21 +104,19 @@ class Chunk:
         return [new if _needing_gradients(inside) else x for x, new, inside in triples]
 
 
-def chunks_of(path: str, saved: Any, earlier: list[Chunk], reads_tensors: bool) -> list[Chunk]:
-    """Cuts the `saved` contents of a container into chunks, and reuses the valid `earlier` ones.
-
-    Each item after the last full chunk is a chunk of its own, so an append changes no chunk.
-    """
+def chunks_of(path: str, saved: Any, earlier: list[Chunk]) -> list[Chunk]:
+    """Cuts the `saved` contents of a container into chunks, and reuses the valid `earlier` ones."""
     items = list(itertools.chain(*saved.items())) if isinstance(saved, dict) else saved
-    tail = len(items) - len(items) % _CHUNK_ITEMS
-    starts = [*range(0, tail, _CHUNK_ITEMS), *range(tail, len(items) + 1)]
+    starts = [0]
+    for size in _CHUNK_ITEMS:
+        starts += range(starts[-1] + size, len(items) + 1, size)
     known = {(x.start, len(x.items)): x for x in earlier}
     chunks = []
     for start, end in itertools.pairwise(starts):
         part = items[start:end]
         chunk = known.get((start, len(part)))
         is_same = chunk is not None and all(map(operator.is_, part, chunk.items))
-        if chunk is None or not is_same or chunk.has_changed(reads_tensors):
+        if chunk is None or not is_same or chunk.has_changed():
             chunk = Chunk(path, start, part)
         chunks.append(chunk)
     return chunks
@@ -160,14 +153,23 @@ def _packed(items: list[Any]) -> Packed | None:
         packed = pack(items, "an entry", to_send=True)
     except UnsupportedError:
         return None
-    are_plain = all(type(x) is Tensor or isinstance(x, SentLate) for x in packed.tensors)
-    return packed if are_plain else None
+    return packed if all(type(x) is Tensor for x in packed.tensors) else None
 
 
-def _checksum(x: Any) -> int:
-    if isinstance(x, Tensor):
-        return zlib.crc32(_Elements.of(x).data)
-    return zlib.crc32(x.tobytes() if isinstance(x, np.ndarray) else pickle.dumps(x))
+@torch.no_grad()
+def _checksum(values: Iterable[Any]) -> int:
+    """Stacks equal tensors first, since reading each one alone would take far longer."""
+    stacks = defaultdict(list)
+    checksum = 0
+    for x in values:
+        if isinstance(x, Tensor):
+            stacks[x.shape, x.dtype, x.device].append(x)
+        else:
+            data = x.tobytes() if isinstance(x, np.ndarray) else pickle.dumps(x)
+            checksum = zlib.crc32(data, checksum)
+    for tensors in stacks.values():
+        checksum = zlib.crc32(_Elements.of(torch.stack(tensors)).data, checksum)
+    return checksum
 
 
 def _needing_gradients(values: Iterable[object]) -> list[Tensor]:

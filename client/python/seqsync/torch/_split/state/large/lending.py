@@ -22,6 +22,7 @@ from seqsync.torch._transport.group import Group
 
 _LARGE = "a large container"  # with its path, it is a place at which the ranks may differ
 _KEPT_BYTES = 1 << 16  # a copy of a chunk with more tensors is made again for each pass
+_UNNAMED_BYTES = 1 << 24  # the most that is lent of a container which the call is unlikely to read
 _SLOW_SHARE = 0.1  # of a step
 _SLOW_SECONDS = 0.01
 _KINDS = defaultdict, OrderedDict, dict, deque, list, set, tuple, frozenset
@@ -34,7 +35,6 @@ class LargeCache:
     chunks: dict[str, list[Chunk]] = dataclasses.field(default_factory=dict)  # its own, by path
     data: dict[bytes, bytes] = dataclasses.field(default_factory=dict)  # of all ranks, by digest
     copies: dict[Any, Chunk] = dataclasses.field(default_factory=dict)  # that passes have got
-    written: set[str] = dataclasses.field(default_factory=set)  # by passes, through `.data`
     edited: set[str] = dataclasses.field(default_factory=set)  # of those that a thread uses too
     began_at: float | None = None  # the latest call
     seconds: float = 0  # that it has spent on large containers
@@ -47,7 +47,7 @@ class _Outline(NamedTuple):
 
     empty: Any  # a built-in container of its kind, for a rank that has none
     places: list[Place]
-    chunks: list[tuple[int, bytes]]  # the start and the digest of each
+    chunks: list[tuple[int, bytes, int]]  # the start, the digest and the pickled size of each
 
 
 class LargeState:
@@ -59,11 +59,11 @@ class LargeState:
     def __init__(self, reach: Reach, cache: LargeCache, saved: Iterable[object]) -> None:
         self._reach = reach
         self._cache = cache
-        self._is_first_call = cache.began_at is None
         self._chunks: dict[str, list[Chunk]] = {}  # of the containers that can be lent, by path
         self._watched: list[Chunk] = []  # that have mutable objects inside
         self._outlines: list[dict[str, _Outline]] = []  # of each rank, where the ranks differ
         self._data: dict[bytes, bytes] = {}
+        self._differing: set[str] = set()  # the paths at which they do
         self._saved_elsewhere = set(map(id, (*saved, *reach.large.values())))
         self.unsent: dict[str, Tensor] = {}  # the tensors in the other containers, by path
         share = self._end_step()
@@ -78,14 +78,23 @@ class LargeState:
 
     def _add(self, path: str, saved: Any) -> None:
         cache = self._cache
-        chunks = chunks_of(path, saved, cache.chunks.get(path, []), path in cache.written)
+        chunks = chunks_of(path, saved, cache.chunks.get(path, []))
         self._watched += [x for x in chunks if x.containers or x.opaque]
-        may_lend = path not in self._reach.shared and sum(x.nbytes for x in chunks) <= SENT_BYTES
-        if may_lend and all(x.encode() for x in chunks):
+        limit = _UNNAMED_BYTES if path in self._reach.unnamed else SENT_BYTES
+        if sum(x.nbytes for x in chunks) <= limit and all(x.encode() for x in chunks):
             self._chunks[path] = chunks
-            return
         for chunk in (x for x in chunks if not x.data):
-            self.unsent |= {k: x for k, x in chunk.opaque.items() if isinstance(x, Tensor)}
+            self.unsent |= chunk.tensors
+
+    def conflict(self) -> str | None:
+        """Returns the path of a container that passes would change while another thread uses it.
+
+        It follows `exchange`. An empty one is likely to be filled.
+        """
+        for path, x in self._reach.shared.items():
+            if path in self._differing or path in self._cache.edited or len(x) == 0:
+                return path
+        return None
 
     # What the ranks send
 
@@ -102,33 +111,34 @@ class LargeState:
     def exchange(self, group: Group, differing: set[Any]) -> None:
         """Gives each rank the chunks that it lacks, of the `differing` containers. Collective."""
         cache = self._cache
-        paths = {x[1] for x in differing if isinstance(x, tuple) and x[0] == _LARGE}
-        own = {path: chunks for path, chunks in self._chunks.items() if path in paths}
+        paths = self._differing = {x[1] for x in differing if x[:1] == (_LARGE,)}
         if not paths:
             cache.data = {}
             cache.copies = {}
             return
+        own = {path: chunks for path, chunks in self._chunks.items() if path in paths}
         self._outlines = group.objects({path: self._outline(path) for path in own})
-        own_data = {x.digest: x.data for chunks in own.values() for x in chunks}
         keys = {
             (rank, path, *chunk)
             for rank, outlines in enumerate(self._outlines)
             for path, outline in outlines.items()
             for chunk in outline.chunks
         }
-        needed = {digest for *_, digest in keys}
-        known = cache.data | own_data
-        wanted = set().union(*group.objects(needed - known.keys()))
-        for sent in group.objects({x: own_data[x] for x in wanted & own_data.keys()}):
-            known |= sent
-        cache.data = self._data = {digest: known[digest] for digest in needed}
+        sources = {digest: (rank, size) for rank, _, _, digest, size in sorted(keys)}
+        known = cache.data | {x.digest: x.data for chunks in own.values() for x in chunks}
+        for digest in sorted(set().union(*group.objects(sources.keys() - known.keys()))):
+            rank, size = sources[digest]
+            data = bytearray(known.get(digest, size))
+            group.transport.broadcast(torch.frombuffer(data, dtype=torch.uint8), rank)
+            known.setdefault(digest, bytes(data))
+        cache.data = self._data = {digest: known[digest] for digest in sources}
         cache.copies = {key: x for key, x in cache.copies.items() if key in keys}
 
     def _outline(self, path: str) -> _Outline:
         x = self._reach.large[path]
         kind: Any = next(kind for kind in _KINDS if isinstance(x, kind))
         empty = deque(maxlen=x.maxlen) if kind is deque else kind()
-        chunks = [(chunk.start, chunk.digest) for chunk in self._chunks[path]]
+        chunks = [(chunk.start, chunk.digest, len(chunk.data)) for chunk in self._chunks[path]]
         return _Outline(empty, self._reach.places.get(path, []), chunks)
 
     def view_of(
@@ -147,12 +157,12 @@ class LargeState:
                 if is_own and not any(x.has_graph for x in self._chunks[path]):
                     continue
                 items: list[Any] = []
-                for i, (start, digest) in enumerate(outline.chunks):
+                for i, chunk in enumerate(outline.chunks):
                     own = self._chunks[path][i] if is_own else None
                     if own and not own.has_graph:
                         items += own.items
                         continue
-                    copy = self._copy((owner, path, start, digest), device)
+                    copy = self._copy((owner, path, *chunk), device)
                     items += own.with_copies_of_graphs(copy) if own else copy.items
                     new_objects |= copy.containers
                 is_dict = isinstance(outline.empty, dict)
@@ -166,11 +176,11 @@ class LargeState:
                     new_objects[path] = x
         return view, replaced, new_objects
 
-    def _copy(self, key: tuple[int, str, int, bytes], device: torch.device) -> Chunk:
+    def _copy(self, key: tuple[int, str, int, bytes, int], device: torch.device) -> Chunk:
         """Returns an owner's chunk as it was at the call. A pass may have changed the last copy."""
-        _, path, start, digest = key
+        _, path, start, digest, _ = key
         copy = self._cache.copies.pop(key, None)
-        if copy is None or copy.has_changed(self._reads_tensors(path)):
+        if copy is None or copy.has_changed():
             copy = Chunk.decode(path, start, self._data[digest], device)
         if copy.nbytes <= _KEPT_BYTES:
             self._cache.copies[key] = copy
@@ -183,13 +193,13 @@ class LargeState:
         """Works as `SavedState.installed`, and adds its results to `end` and `edits`."""
         with contextlib.ExitStack() as stack:
             with self._timed():
-                self._save_changed(with_opaque, is_after_pass=False)
+                self._save_changed(with_opaque)
                 swap = stack.enter_context(self.snapshot.installed(view, with_opaque))
             try:
                 yield
             finally:
                 with self._timed():
-                    self._cache.written |= self._save_changed(with_opaque, is_after_pass=True)
+                    self._save_changed(with_opaque)
                     stack.close()
                     end.update(swap.end)
                     found = self.snapshot.edits(view, swap.end)
@@ -197,39 +207,25 @@ class LargeState:
                     self._cache.edited |= self._reach.shared.keys() & edits
 
     def restore(self) -> None:
-        self._save_changed(with_opaque=True, is_after_pass=True)
+        self._save_changed(with_opaque=True)
         self.snapshot.load({}, changed=self.snapshot.changes())
 
-    def _save_changed(self, with_opaque: bool, is_after_pass: bool) -> set[str]:
-        """Adds the objects inside the entries to the snapshot, once they have changed.
-
-        It returns the paths of the containers with a write that PyTorch has not counted.
-        """
-        written = set()
+    def _save_changed(self, with_opaque: bool) -> None:
+        """Adds the objects inside the entries to the snapshot, once they have changed."""
         for chunk in self._watched:
             for path in self._unsaved(chunk.changed_containers(), chunk.containers):
                 self.snapshot.add(path, chunk.containers[path], chunk.saved[path])
-            reads_tensors = is_after_pass and self._reads_tensors(chunk.path)
-            changed = chunk.changed_opaque(reads_tensors) if with_opaque else []
-            if paths := self._unsaved(changed, chunk.opaque):
-                earlier = Chunk.decode(
-                    chunk.path, chunk.start, chunk.data, torch.device("cpu")
-                ).opaque
-                if set(paths).difference(chunk.changed_opaque(reads_tensors=False)):
-                    written.add(chunk.path)
-            for path in paths:
-                self.snapshot.add(path, chunk.opaque[path], contents.read(earlier[path]))
-        return written
+            if not (with_opaque and chunk.has_other_values()):
+                continue
+            earlier = Chunk.decode(chunk.path, chunk.start, chunk.data, torch.device("cpu"))
+            for path in self._unsaved(chunk.changed_opaque(earlier), chunk.opaque):
+                self.snapshot.add(path, chunk.opaque[path], contents.read(earlier.opaque[path]))
 
     def _unsaved(self, paths: Iterable[str], objects: dict[str, Any]) -> list[str]:
         """Returns those of `paths` whose objects no snapshot has, and notes that one now does."""
         found = {id(objects[x]): x for x in paths if id(objects[x]) not in self._saved_elsewhere}
         self._saved_elsewhere.update(found)
         return list(found.values())
-
-    def _reads_tensors(self, path: str) -> bool:
-        """Returns whether to look for writes through `.data`, which takes much longer."""
-        return self._is_first_call or path in self._cache.written
 
     # The cost
 
@@ -261,8 +257,8 @@ class LargeState:
         [(path, count)] = entries.most_common(1)
         warn(
             f"{shown(path)} has {count:,} entries, and saving the model's large "
-            f"containers for the turns takes {share:.0%} of a step; shorten it, or keep it where "
-            "the model and its hooks do not refer to it",
+            f"containers for the turns takes {share:.0%} of a step; shorten it, or store it "
+            "outside the attributes and variables of the model and its hooks",
             key="slow containers",
             scope=self._cache,
         )
