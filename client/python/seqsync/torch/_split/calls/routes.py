@@ -426,7 +426,9 @@ class _Route:
 
     def _warn(self, reason: str) -> None:
         self._note_whole(reason)
-        self._model.warn_of_whole(f"{self._name} runs unsplit, since {reason}")
+        # That reason holds for all parts of the model, which share one warning.
+        name = "the model" if reason == obstacles.NO_LONGER_AVERAGED else self._name
+        self._model.warn_of_whole(f"{name} runs unsplit, since {reason}")
 
 
 def _digest_of_weights(module: nn.Module) -> int:
