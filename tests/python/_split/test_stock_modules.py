@@ -117,7 +117,8 @@ class Gated(nn.TransformerEncoderLayer):
 
 class Parallel(nn.TransformerEncoderLayer):
     def forward(self, x, src_key_padding_mask):
-        return x + self._sa_block(x, None, src_key_padding_mask) + self._ff_block(x)
+        attended = self._sa_block(self.norm1(x), None, src_key_padding_mask)
+        return x + attended + self._ff_block(self.norm2(x))
 
 
 class Scaled(nn.TransformerEncoder):

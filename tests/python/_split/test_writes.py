@@ -66,7 +66,7 @@ SHARING = {
     "two small views": beside(lambda h: (h[:, 0], h[:, :2])),
     "two large views": beside(lambda h: (h[:, 1:], h[:, :-1])),
     "two views, one detached": beside(lambda h: (h.detach()[:, 1:], h[..., 3])),
-    "many views": beside(lambda h: (*h.unbind(1)[::-1], h[:, :2])),
+    "many views": beside(lambda h: (*(h[..., i % WIDTH] for i in range(20)), h[:, :2])),
     "an attribute": in_an_attribute,
     "a whole tensor": of_a_mean(lambda x: (x, x[:, 3:])),
     "two views of a whole tensor": of_a_mean(lambda x: (x[:, :9], x[:, 3:])),
