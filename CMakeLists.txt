@@ -12,6 +12,10 @@ if(SEQSYNC_WHEEL_FROM)
     return()
 endif()
 
+if(CMAKE_C_COMPILER_ID STREQUAL GNU AND CMAKE_C_COMPILER_VERSION VERSION_LESS 11)
+    message(FATAL_ERROR "seqsync needs GCC 11 or later, or Clang, but CC is GCC ${CMAKE_C_COMPILER_VERSION}")
+endif()
+
 list(APPEND CMAKE_MODULE_PATH "${CMAKE_SOURCE_DIR}/deploy/cmake")
 include(GNUInstallDirs)
 include(SeqsyncHelpers)

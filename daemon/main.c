@@ -438,7 +438,8 @@ static void open_runtime_dir(void)
         return; /* nothing would be in it */
     }
     if (r == -ENOENT) {
-        snprintf(why, sizeof(why), "its folder %s does not exist, nor the one above it", path);
+        snprintf(why, sizeof(why), "its folder %.*s does not exist, nor the one above it",
+                 CONFIG_TEXT_MAX, path);
     } else {
         snprintf(why, sizeof(why), "its folder %s does not exist, and making it failed: %s", path,
                  strerror(-r));

@@ -108,7 +108,7 @@ INLINE i32v narrow_i64v(i64v low, i64v high, i32v *bad)
 
     *bad |= (i32v)(widen_i32h(l) != low);
     *bad |= (i32v)(widen_i32h(h) != high);
-    return VECTOR_JOIN_32(l, h);
+    return join_i32h(l, h);
 }
 
 INLINE void finish4_i32_wide(int32_t *at, i64v a, i64v b, i64v c, i64v d,

@@ -33,20 +33,17 @@ typedef uint16_t u16h __attribute__((vector_size(VECTOR_BYTES / 2)));
 #define VECTOR_LANES_32 (VECTOR_BYTES / 4)
 #define VECTOR_LANES_64 (VECTOR_BYTES / 8)
 
-#define VECTOR_TO_3 0, 1, 2, 3
-#define VECTOR_TO_7 VECTOR_TO_3, 4, 5, 6, 7
-#define VECTOR_TO_15 VECTOR_TO_7, 8, 9, 10, 11, 12, 13, 14, 15
-#define VECTOR_TO_31 VECTOR_TO_15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31
-#if VECTOR_BYTES == 16
-#define VECTOR_JOIN_32(low, high) __builtin_shufflevector(low, high, VECTOR_TO_3)
-#define VECTOR_JOIN_16(low, high) __builtin_shufflevector(low, high, VECTOR_TO_7)
-#elif VECTOR_BYTES == 32
-#define VECTOR_JOIN_32(low, high) __builtin_shufflevector(low, high, VECTOR_TO_7)
-#define VECTOR_JOIN_16(low, high) __builtin_shufflevector(low, high, VECTOR_TO_15)
+/* Two halves in one register. GCC has __builtin_shufflevector only since version 12. */
+INLINE i32v join_i32h(i32h low, i32h high)
+{
+#if VECTOR_BYTES == 64 && defined(__AVX512F__)
+    return (i32v)_mm512_inserti64x4(_mm512_castsi256_si512((__m256i)low), (__m256i)high, 1);
+#elif VECTOR_BYTES == 32 && defined(__AVX2__)
+    return (i32v)_mm256_set_m128i((__m128i)high, (__m128i)low);
 #else
-#define VECTOR_JOIN_32(low, high) __builtin_shufflevector(low, high, VECTOR_TO_15)
-#define VECTOR_JOIN_16(low, high) __builtin_shufflevector(low, high, VECTOR_TO_31)
+    return (i32v)(i64v){(int64_t)low, (int64_t)high};
 #endif
+}
 
 /* Halves of a whole register of 32-bit lanes. */
 INLINE f32h low_f32v(f32v a)
@@ -160,7 +157,8 @@ INLINE f64v widen_f32h(f32h a)
 
 INLINE f32v narrow_f64v(f64v low, f64v high)
 {
-    return VECTOR_JOIN_32(__builtin_convertvector(low, f32h), __builtin_convertvector(high, f32h));
+    return (f32v)join_i32h((i32h) __builtin_convertvector(low, f32h),
+                           (i32h) __builtin_convertvector(high, f32h));
 }
 
 /*
@@ -217,7 +215,8 @@ INLINE u16v narrow_u32v(u32v low, u32v high)
     const __m256i packed = _mm256_packus_epi32((__m256i)low, (__m256i)high);
     return (u16v)_mm256_permute4x64_epi64(packed, 0xD8); /* packs each half of the register */
 #else
-    return VECTOR_JOIN_16(__builtin_convertvector(low, u16h), __builtin_convertvector(high, u16h));
+    return (u16v)join_i32h((i32h) __builtin_convertvector(low, u16h),
+                           (i32h) __builtin_convertvector(high, u16h));
 #endif
 }
 
@@ -269,12 +268,12 @@ INLINE u16v narrow_f16(f32v low, f32v high)
     /* Without optimisation the intrinsic is a macro that gives a mask as -1. */
 #pragma GCC diagnostic push
 #pragma GCC diagnostic ignored "-Wsign-conversion"
-    return VECTOR_JOIN_16((u16h)_mm512_cvtps_ph((__m512)low, _MM_FROUND_TO_NEAREST_INT),
-                          (u16h)_mm512_cvtps_ph((__m512)high, _MM_FROUND_TO_NEAREST_INT));
+    return (u16v)join_i32h((i32h)_mm512_cvtps_ph((__m512)low, _MM_FROUND_TO_NEAREST_INT),
+                           (i32h)_mm512_cvtps_ph((__m512)high, _MM_FROUND_TO_NEAREST_INT));
 #pragma GCC diagnostic pop
 #elif VECTOR_BYTES == 32 && defined(__F16C__)
-    return VECTOR_JOIN_16((u16h)_mm256_cvtps_ph((__m256)low, _MM_FROUND_TO_NEAREST_INT),
-                          (u16h)_mm256_cvtps_ph((__m256)high, _MM_FROUND_TO_NEAREST_INT));
+    return (u16v)join_i32h((i32h)_mm256_cvtps_ph((__m256)low, _MM_FROUND_TO_NEAREST_INT),
+                           (i32h)_mm256_cvtps_ph((__m256)high, _MM_FROUND_TO_NEAREST_INT));
 #else
     return narrow_u32v(bits_of_f16(low), bits_of_f16(high));
 #endif

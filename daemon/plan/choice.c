@@ -182,7 +182,7 @@ static int64_t price_work(const struct choice *choice, const struct placement *c
 int choice_offer(struct choice *choice, struct placement *cut)
 {
     const bool is_first = choice->best.piece_count == 0;
-    struct choice_price price;
+    struct choice_price price = {0};
 
     if (!is_first && count_tiles(choice, cut) > PLAN_TILES_MAX) {
         return 0;
