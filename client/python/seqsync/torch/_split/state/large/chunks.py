@@ -42,8 +42,8 @@ class Chunk:
             for inner_path, x in mutables_in(f"{path} from {start} on", tuple(items)):
                 (self.opaque if contents.is_opaque(x) else self.containers)[inner_path] = x
         self.tensors = {k: x for k, x in self.opaque.items() if type(x) is Tensor and is_dense(x)}
-        arrays = [x for x in self.opaque.values() if isinstance(x, np.ndarray)]
-        self.nbytes = sum(x.nbytes for x in (*self.tensors.values(), *arrays))
+        self.nbytes = sum(x.nbytes for x in self.tensors.values())
+        self.nbytes += sum(x.nbytes for x in self.opaque.values() if isinstance(x, np.ndarray))
         self.has_graph = bool(_needing_gradients(self.opaque.values()))
         self.saved = {path: contents.read(x) for path, x in self.containers.items()}
         self._checksum = 0  # of the opaque objects, as they are in `data`
