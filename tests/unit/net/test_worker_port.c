@@ -450,18 +450,22 @@ static int32_t code_for_user(struct fixture *f, const gid_t *groups, size_t grou
 {
     int codes[2];
     int32_t code = 1;
-    assert_int_equal(pipe(codes), 0);
+    uint8_t byte[1] = {0};
+    assert_int_equal(socketpair(AF_UNIX, SOCK_STREAM, 0, codes), 0);
     pid_t child = fork();
     if (child == 0) {
-        uint8_t byte[1];
         if (setgroups(group_count, groups) != 0 || setgid(65534) != 0 || setuid(65534) != 0) {
             _exit(1);
         }
         int fd = client_connect(f->path);
         client_send_hello(fd, WIRE_WORKER_PROTOCOL);
+        (void)!write(codes[0], byte, 1);
         (void)!read(codes[0], byte, 1); /* until the test is done with us */
         _exit(0);
     }
+    /* The port must not refuse the connection before the hello is sent, or that send would fail. */
+    close(codes[0]);
+    assert_int_equal(read(codes[1], byte, 1), 1);
     uint32_t messages = f->message_count;
     struct worker_port_counters counters;
     worker_port_counters(f->port, &counters);
@@ -471,7 +475,6 @@ static int32_t code_for_user(struct fixture *f, const gid_t *groups, size_t grou
         worker_port_counters(f->port, &counters);
     }
     code = counters.refused > refused ? SEQSYNC_ERR_NOT_PERMITTED : 0;
-    close(codes[0]);
     close(codes[1]);
     kill(child, SIGKILL);
     assert_int_equal(waitpid(child, NULL, 0), child);
