@@ -9,7 +9,6 @@ import torch
 import torch.distributed as dist
 from gpu.test_turns_in_call import join
 from torch import nn
-from torch.nn.attention.flex_attention import flex_attention
 from torch.utils.checkpoint import checkpoint
 from turns.support import launch as launch
 from turns.support import set_variable
@@ -18,6 +17,8 @@ from versions import needs
 import seqsync.torch
 from _split.support import WIDTH, Job, compare, error
 from _split.test_refusals import HIDDEN, hidden
+
+flex = pytest.importorskip("torch.nn.attention.flex_attention", reason="needs torch 2.5")
 
 pytestmark = [pytest.mark.slow, needs("torch", "2.12", "capturing sharded tensors")]
 
@@ -122,7 +123,7 @@ def in_a_backward_pass(layer, x, mask):
 
 def attend(x, score_mod):
     q = x.detach()[:, None]  # CPUs have no backward pass
-    return x * flex_attention(q, q, q, score_mod)[:, 0]
+    return x * flex.flex_attention(q, q, q, score_mod)[:, 0]
 
 
 def in_a_score_mod(layer, x, mask):

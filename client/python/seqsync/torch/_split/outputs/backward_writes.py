@@ -10,11 +10,10 @@ borrowed. Neither side is kept alive until then.
 from __future__ import annotations
 
 import contextlib
-import weakref
 from collections.abc import Iterator, Mapping, Sequence
 
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
+from torch.utils.weak import TensorWeakRef, WeakIdKeyDictionary
 
 from seqsync._patches import patched
 from seqsync.errors import UnsupportedError
@@ -42,13 +41,13 @@ class TurnTensors:
         places: Mapping[int, Place],
     ) -> None:
         self._given = range(len(results), len(results) + len(given))
-        self._whole: dict[int, weakref.ref[Tensor]] = {}
+        self._whole: dict[int, TensorWeakRef] = {}
         self._views = WeakIdKeyDictionary()  # the steps by position, for each root or family
         for i, x in enumerate((*results, *given, *unsent)):
             root, steps = places.get(i) or (full_tensor(x), ())
             self._views.setdefault(root, {})[i] = steps
             if i not in places:
-                self._whole[i] = weakref.ref(full_tensor(x))
+                self._whole[i] = TensorWeakRef(full_tensor(x))
 
     @contextlib.contextmanager
     def watching(self, has_hooks: bool) -> Iterator[Writes]:
@@ -85,7 +84,7 @@ class TurnTensors:
                 fill(x, values)
 
 
-def _alive(references: Mapping[int, weakref.ref[Tensor]]) -> list[tuple[int, Tensor]]:
+def _alive(references: Mapping[int, TensorWeakRef]) -> list[tuple[int, Tensor]]:
     return [(i, x) for i, reference in references.items() if (x := reference()) is not None]
 
 
@@ -100,7 +99,7 @@ class ScriptTensors:
     """Has the `tensors` of the owner's script that correspond to those of `TurnTensors`."""
 
     def __init__(self, tensors: Sequence[Tensor] = ()) -> None:
-        self._tensors = dict(enumerate(map(weakref.ref, tensors)))
+        self._tensors = dict(enumerate(map(TensorWeakRef, tensors)))
         self._write_counts = list(map(compat.write_count, tensors))
 
     def repeat(self, writes: Writes, call_line: str) -> None:
