@@ -618,7 +618,7 @@ static void job_dismiss(struct engine *engine, struct engine_job *job)
 
 static void trace_end(struct engine *engine, const struct engine_job *job)
 {
-    const enum trace_level level = job->end.code == 0 ? TRACE_INFO : TRACE_WARNING;
+    const int level = job->end.code == 0 ? TRACE_INFO : TRACE_WARNING;
 
     if (job->pause == PAUSE_DONE) {
         outbox_trace_job(&engine->out, TRACE_NOTICE, job->name, job->end.rank,
