@@ -1,9 +1,10 @@
-"""Gives native code plain tensors in the place of outputs that have no memory yet.
+"""Gives native code plain tensors in the place of those that have no memory of their own.
 
-    states = model(x).hidden_states     # lazy tensors
-    my_extension.kernel(states[3])      # reads the memory directly, without an operator
+    my_extension.kernel(x)      # reads the memory directly, without an operator
+    my_triton_kernel[grid](x)   # likewise, and any number of times while Triton tunes it
 
-Such functions are wrapped when they are loaded, before the script can keep an alias of them.
+Inside a model's call, `x` may be sharded. After the call, it may be a lazy output. Such functions
+are wrapped when they are loaded, before the script can keep an alias of them.
 """
 
 from __future__ import annotations
@@ -23,28 +24,37 @@ Function = Callable[..., Any]
 # pybind11 writes the C++ types of the arguments into each docstring.
 _TENSOR_TYPES = "torch.Tensor", "at::Tensor"
 
-# It gets a function with its arguments. lazy.py sets it before it makes the first lazy tensor.
+# It gets a function's name, the function and its arguments. See _sharded/interop/native.py.
 run_on_plain_tensors: Function | None = None
 
 
 def install(torch: ModuleType) -> None:
-    """Wraps `to_dlpack`, and the functions of each C++ extension that is loaded from now on."""
+    """Wraps `to_dlpack`, Triton's launches, and each C++ extension that is loaded from now on."""
     for module in torch, sys.modules["torch.utils.dlpack"]:
         vars(module)["to_dlpack"] = _wrapped(module.to_dlpack)
     _patches.framework_methods(ExtensionFileLoader, {"exec_module": _load})
+    _patches.after_import("triton.runtime.jit", _wrap_triton)
     if hasattr(torch.compiler, "substitute_in_graph"):
         _patches.framework_methods(torch.compiler, {"substitute_in_graph": _substitute})
 
 
-def call(function: Function, /, *args: Any, **kwargs: Any) -> Any:
+def call(name: str, function: Function, /, *args: Any, **kwargs: Any) -> Any:
     if run_on_plain_tensors is None:
         return function(*args, **kwargs)
-    return run_on_plain_tensors(function, args, kwargs)
+    return run_on_plain_tensors(name, function, args, kwargs)
+
+
+def _wrap_triton(jit: ModuleType) -> None:
+    def launcher(original: Function, kernel: object, grid: object) -> Function:
+        return functools.partial(call, "a Triton kernel", original(kernel, grid))
+
+    if hasattr(jit, "KernelInterface"):  # a script without a GPU may have a stand-in for Triton
+        _patches.framework_methods(jit.KernelInterface, {"__getitem__": launcher})
 
 
 def _substitute(substitute: Function, original_fn: Function, **options: Any) -> Any:
     """Registers a replacement for the native function itself, since Dynamo takes no wrapper."""
-    native = original_fn.args[0] if isinstance(original_fn, _Unbound) else original_fn
+    native = original_fn.args[1] if isinstance(original_fn, _Unbound) else original_fn
     return substitute(native, **options)
 
 
@@ -78,7 +88,7 @@ def _takes_tensors(function: Function) -> bool:
 
 def _wrapped(function: Function) -> Function:
     """Returns a wrapper that, like a native function, is no method as an attribute of a class."""
-    return functools.update_wrapper(_Unbound(call, function), function)
+    return functools.update_wrapper(_Unbound(call, function.__name__, function), function)
 
 
 class _Unbound(functools.partial[Any]):
@@ -87,7 +97,7 @@ class _Unbound(functools.partial[Any]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles it by name, so that a saved model loads without seqsync."""
-        (native,) = self.args
+        _, native = self.args
         return pkgutil.resolve_name, (f"{native.__module__}:{native.__name__}",)
 
     def __deepcopy__(self, memo: object) -> _Unbound:

@@ -35,6 +35,7 @@ lightning_fabric    x       -            -      -          x        x
 pytorch_lightning   x       -            -      -          x        x
 lightning_utilities x       -            -      -          -        -
 torchmetrics        x       -            -      -          -        -
+triton              x       -            -      -          x        x
 datasets            -       -            -      -          x        x
 tokenizers          -       -            -      -          x        x
 wandb               -       -            -      -          x        x

@@ -112,6 +112,10 @@ class OperandLog:
         if name in _EXPORTS:
             self._add_result(name, [result.tobytes() if isinstance(result, np.ndarray) else result])
             return result
+        if isinstance(result, int) and len(operands) == 1:
+            # It is a query such as `data_ptr()`, which an autotuner repeats by its rank's clock.
+            self.entries.pop()
+            return result
         # In these cases, a plain result may have values that no entry has shown.
         is_unlogged = writes or name in CONVERSIONS or name.startswith(("new_", "_base", "empty"))
         for x in result if isinstance(result, tuple) else [result]:

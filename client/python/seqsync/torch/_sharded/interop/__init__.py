@@ -8,6 +8,7 @@ plain.py        hooks on plain tensors
 unpatched.py    a script's wrappers of PyTorch's functions
 traced.py       hooks and wrappers as nodes of a captured graph
 custom.py       the rules that users register
-bypass.py       C++ code and `torch.vmap`
+native.py       C++ extensions and Triton kernels, under SEQSYNC_SPLIT
+bypass.py       other C++ code, and `torch.vmap`
 xformers.py     xformers' attention, as one operator
 """

@@ -27,6 +27,7 @@ from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.module_tree import is_trainable
 from seqsync.torch._models.turns.adapter import TurnAdapter, adapters_for
+from seqsync.torch._sharded.interop import native
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.local_gradients import LocalGradients, warn_of_mixed_reading
@@ -219,6 +220,7 @@ class WatchedModel:
         self.runtime.begin_attempt = restarts.begin_attempt
         self.holds = HoldTimes(self.runtime.device)
         holding.install()
+        native.install()
         sending.start(run_session, self.runtime.group.size, self.runtime.device)
 
     def begin_call(self) -> None:

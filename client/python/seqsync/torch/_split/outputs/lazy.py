@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from seqsync import _extensions, _patches
+from seqsync import _patches
 from seqsync.torch._internals import compat
 from seqsync.torch._models.sending.packing import SentLate
 from seqsync.torch._sharded import operand_log
@@ -186,27 +186,11 @@ def watch_direct_reads() -> None:
     It must not be called in a split call, which has its own patch of `Tensor.data`.
     """
     _patches.data_assignment(_assigned_data, compat.never_begins_graph)
-    compat.never_begins_graph(_extensions.call)
-    _extensions.run_on_plain_tensors = _run_on_plain_tensors
 
 
 @compat.outside_graphs
 def _assigned_data(x: Tensor, value: Tensor) -> Tensor:
     return value if isinstance(x, Uncomputed) else computed(value)
-
-
-@compat.uncompiled
-def _run_on_plain_tensors(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    if _has_uncomputed(args) or _has_uncomputed(kwargs):
-        args, kwargs = compat.tree_map_only(Uncomputed, computed, (args, kwargs))
-    return function(*args, **kwargs)
-
-
-def _has_uncomputed(value: object) -> bool:
-    """Runs for each call of a fused kernel, for which `tree_leaves` would be too slow."""
-    if isinstance(value, (list, tuple, dict)):
-        return any(map(_has_uncomputed, value.values() if isinstance(value, dict) else value))
-    return isinstance(value, Uncomputed)
 
 
 def _make(memory: _Memory, geometry: Tensor, device: torch.device) -> LazyTensor:

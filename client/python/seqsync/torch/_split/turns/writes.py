@@ -6,7 +6,9 @@
 Only the owner's first pass prints. The other passes still format their text, since reading a
 sharded tensor needs all ranks. A write to a file cannot be left out in this way, because the model
 may read it back. So it is an obstacle, and the call then runs as the script's code. For a training
-call, only appending is one: that call needs its turns, and the file may be a kernel's cache.
+call, only appending is one, since that call needs its turns. Later calls try turns again.
+
+A compiler or a kernel library may write to its cache in any pass. That is no obstacle.
 """
 
 from __future__ import annotations
@@ -20,12 +22,14 @@ from typing import Any
 
 from seqsync import _packages, _patches
 from seqsync.torch._internals import private_names
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
 from seqsync.torch._split import phases
 from seqsync.torch._split.turns.failures import StoppedTurn
 
-# They fill the caches of a compiler. Any other writer is taken for the script, which is exact.
 _COMPILERS = "torch._dynamo", "torch._functorch", "torch._inductor", "torch.utils.cpp_ext", "triton"
+# These write a file only for their caller.
+_SERIALIZERS = {*sys.stdlib_module_names, "seqsync", "torch", "numpy", "safetensors"}
 
 
 class _Muted:
@@ -78,17 +82,23 @@ def _stop(only_appends: bool, mode: str) -> None:
     if only_appends and "a" not in mode:
         return
     call = phases.of_thread(phases.Phase.FORWARD)
-    if call and call.rewind and not _is_writer_a_compiler():
+    if call and call.rewind and not _is_for_a_cache():
         call.obstacle = f"{source_line()} writes a file, and would do so in each turn"
-        call.is_obstacle_lasting = not only_appends
         raise StoppedTurn(call.obstacle)
 
 
-def _is_writer_a_compiler() -> bool:
+def _is_for_a_cache() -> bool:
+    """Returns whether the writer is a compiler, or an installed library inside an operator.
+
+    A cache that this misses costs one call its turns. That call then fills the cache.
+    """
     frame = sys._getframe()
     while frame.f_back:
         frame = frame.f_back
         name = str(frame.f_globals.get("__name__"))
-        if _packages.package_of(name) not in (*sys.stdlib_module_names, "seqsync"):
-            return name.startswith(_COMPILERS)
-    return False
+        if name.startswith(_COMPILERS):
+            return True
+        if _packages.package_of(name) not in _SERIALIZERS:
+            break
+    is_in_operator = operand_log.active.is_paused
+    return is_in_operator and _packages.is_installed(frame.f_code.co_filename)

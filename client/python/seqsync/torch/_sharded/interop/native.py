@@ -1,0 +1,49 @@
+"""Runs C++ extensions and Triton kernels, which take the memory of their operands directly.
+
+`seqsync/_extensions.py` sends their calls here. They get whole, plain tensors. So an autotuner may
+launch a kernel as often as its rank's clock says, and the other ranks take no part in that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from seqsync import _extensions
+from seqsync.errors import warn
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded import operand_log
+from seqsync.torch._sharded.call import running, source_line
+from seqsync.torch._sharded.interop import functions
+from seqsync.torch._sharded.operators import each_tensor, replace_tensors, tensors_in
+from seqsync.torch._sharded.reporting.observer import RULE_REMEDY
+from seqsync.torch._sharded.tensor import Sharded, Uncomputed, full_tensor, is_split
+
+
+def install() -> None:
+    compat.never_begins_graph(_extensions.call)
+    _extensions.run_on_plain_tensors = _run
+
+
+@compat.uncompiled
+def _run(
+    name: str, function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any]
+) -> object:
+    operands = tensors_in((args, kwargs), [])
+    if any(isinstance(x, Uncomputed) for x in operands):
+        args, kwargs = compat.tree_map_only(Uncomputed, lambda x: x.computed(), (args, kwargs))
+    sharded = [x for x in operands if type(x) is Sharded]
+    if not sharded:
+        return function(*args, **kwargs)
+
+    if running.call and any(map(is_split, sharded)):
+        place = f"{name} at {source_line()}"
+        warn(f"{place} runs on the whole sequence on every rank; {RULE_REMEDY}", key=place)
+    for x in sharded:
+        x.data_ptr()  # makes `x` and its views whole, so that they see what the kernel writes
+    args, kwargs = each_tensor((args, kwargs), full_tensor)
+    result = operand_log.paused(lambda: functions.run_whole(name, function, *args, **kwargs))
+    wrappers: dict[int, Tensor] = {id(full_tensor(x)): x for x in sharded}
+    return replace_tensors(result, wrappers)  # a function that works in place returns its operand
