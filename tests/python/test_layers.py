@@ -167,7 +167,8 @@ def import_faults(module, tree):
                 "integrations",
             ]
             if within(module, "integrations.turns"):  # it tells the turns what a framework does
-                allowed += ["torch._split", "torch._core.streams"]
+                allowed += ["torch._split", "torch._core.streams", "torch._models.sending.values"]
+                allowed += EVERYWHERE
             if not (target == "torch" or within(target, *allowed)):
                 yield f"imports {name}, which is not public"
         elif name != target and within(target, "torch") and not within(target, EVERYWHERE[0]):

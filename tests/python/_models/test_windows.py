@@ -1,7 +1,9 @@
 """A loop over windows is one planned attention, and any other flood of exchanges is reported."""
 
 import copy
+import inspect
 import re
+import textwrap
 from pathlib import Path
 from unittest import mock
 
@@ -75,6 +77,32 @@ def variants():
 @pytest.mark.thorough
 def test_other_functions_checkpoints_and_tiles(ranks):
     ranks(variants, workers=2)
+
+
+def in_a_later_release(folder, old, new):
+    """Returns the result of `compare` and the warnings, after a change of the source."""
+    source = textwrap.dedent(inspect.getsource(qwen.Qwen2_5_VLVisionAttention.forward))
+    assert old in source
+    path = folder / f"modeling_{seqsync.torch.rank()}.py"
+    path.write_text(source.replace(old, new))
+    names = vars(qwen) | {"__file__": str(path)}
+    exec(compile(path.read_text(), path, "exec"), names)
+    qwen.Qwen2_5_VLVisionAttention.forward = names["forward"]
+    with warned() as texts:
+        return compare(tower()), texts
+
+
+@pytest.mark.thorough
+def test_a_loop_with_other_options_attends_once(ranks, tmp_path):
+    change = "scaling=self.scaling", "scaling=self.scaling / 2"
+    assert ranks(in_a_later_release, tmp_path, *change) == [(3, [])] * 2
+
+
+@pytest.mark.thorough
+def test_an_unknown_loop_is_exact_and_draws_one_warning(ranks, tmp_path):
+    change = "scaling=self.scaling", "scaling=1 / q.shape[2]"
+    (attempts, (text,)), _ = ranks(in_a_later_release, tmp_path, *change)
+    assert attempts > 3 and "exchange tensors for each window" in text
 
 
 def with_list_of_weights():

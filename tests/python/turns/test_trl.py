@@ -2,19 +2,23 @@
 
 import functools
 import importlib
+import inspect
 import os
+import textwrap
 
 import datasets
 import pytest
 import tokenizers
 import torch.distributed as dist
 import transformers
-from test_integrations import LENGTHS, SGD, lora, trl_parts
+from gpu.support import warned
+from test_integrations import LENGTHS, SGD, assert_same, lora, trl_parts
 from tiny_models import tiny
 from versions import needs
 
 import seqsync.torch
 from turns.support import launch as launch
+from turns.support import set_variable
 from turns.test_trainer import EVALUATING, compare, trained
 
 pytestmark = pytest.mark.slow
@@ -189,6 +193,47 @@ def test_sft_and_dpo_need_no_replay(launch, tmp_path):
     cases = {name: (USUAL | OTHERS)[name] for name in ("SFT", "DPO, LoRA")}
     lines, _ = launch(compare, functools.partial(of_all, cases), tmp_path)
     assert lines and not any("repeats" in line for line in lines)
+
+
+# Lines that a later release might add to `compute_loss`, and the warning that each must draw.
+LATER_LINES = {
+    "self._metrics[mode]['most'].append(self.accelerator.gather(loss).max().item())": None,
+    "loss = loss / self.accelerator.gather(loss.detach()).max()": "its loss after a gather",
+    "self._metrics[mode]['noise'].append(torch.rand(()).item())": "draws random numbers",
+    "self.state.log_history.append({'calls': 1})": "uses self.state",
+    "self._metrics[mode]['mode'].append(float(model.training))": "needs the real trainer",
+}
+
+
+def with_later_releases(folder):
+    import trl
+
+    trl.__version__ = "9.0.0"
+    source = textwrap.dedent(inspect.getsource(trl.SFTTrainer.compute_loss))
+    start, end = source.rsplit("    return ", 1)
+
+    def train(line):
+        names = {}
+        exec(f"{start}    {line}\n    return {end}", vars(trl.trainer.sft_trainer), names)
+        trl.SFTTrainer.compute_loss = names["compute_loss"]
+        return {line: case("SFT", texts)(folder)}
+
+    expected = {line: train(line) for line in LATER_LINES}
+    log = set_variable(2)
+    for line, reason in LATER_LINES.items():
+        with warned() as messages:
+            assert_same(train(line), expected[line])
+        costs = [text for text in messages if "FLOPs" in text]
+        if reason:
+            assert len(costs) == 1 and reason in costs[0], costs
+        else:
+            assert not costs and not any("repeats" in text for text in log)
+
+
+@needs("trl", "1.20", "the fused head")
+@pytest.mark.thorough
+def test_a_later_release_needs_no_replay_or_says_why(launch, tmp_path):
+    launch(with_later_releases, tmp_path)
 
 
 def with_subclass_of_sft(folder):

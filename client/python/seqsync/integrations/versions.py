@@ -85,7 +85,7 @@ FRAMEWORKS = {
     ),
     "trl": Framework(
         "0.24",
-        "1.20",
+        "1.21",
         {},
         {
             "trl.trainer.sft_trainer": "_metrics",
@@ -108,9 +108,12 @@ def installed(library: str) -> str:
     return str(importlib.import_module(library).__version__)
 
 
-def is_between(library: str, oldest: str) -> bool:
-    """Returns whether its version is between `oldest` and the newest tested one."""
-    return _numbers(oldest) <= _numbers(installed(library)) <= _numbers(FRAMEWORKS[library].newest)
+def is_untested(library: str) -> bool:
+    return _numbers(installed(library)) > _numbers(FRAMEWORKS[library].newest)
+
+
+def is_at_least(library: str, oldest: str) -> bool:
+    return _numbers(installed(library)) >= _numbers(oldest)
 
 
 OLDEST = {name: FRAMEWORKS[name].oldest for name in ("accelerate", "lightning", "trl")}
@@ -145,7 +148,7 @@ def check(library: str) -> None:
                     f"needs; install a version from {framework.oldest} to {framework.newest}, or "
                     "upgrade seqsync"
                 )
-    if _numbers(version) > _numbers(framework.newest):
+    if is_untested(library):
         warn(
             f"{library} {version} is newer than {framework.newest}, the newest version with which "
             "seqsync was tested; compare a few steps with a run without seqsync",

@@ -220,20 +220,39 @@ def test_a_scale_of_one_rank_fails_the_comparison(libraries):
     libraries.ranks(planted_faults, workers=3, imports=IMPORTS)
 
 
-def unknown_versions():
-    for name, library in ("tensorwise", "torchao"), ("int8 with outliers", "bitsandbytes"):
+def pretend_later_versions():
+    for library in ("torchao", "bitsandbytes"):
+        importlib.import_module(library).__version__ = "9.1.0"
+
+
+def later_versions():
+    pretend_later_versions()
+    for name in LAYERS:
+        assert assert_equal_step(*pair(name), UNEVEN, directly) == set(), name
+
+
+def test_a_later_version_stays_split(libraries):
+    libraries.ranks(later_versions, workers=3, imports=IMPORTS)
+
+
+def changed_libraries():
+    from bitsandbytes import functional
+    from torchao.float8 import float8_utils
+
+    pretend_later_versions()
+    quantize = functional.int8_vectorwise_quant
+    functional.int8_vectorwise_quant = lambda x, threshold=0.0: quantize(x, threshold / 3)
+    float8_utils.tensor_to_amax = lambda x, *_, **__: 4 * x.std()
+    for name, cause in ("tensorwise", "it calls std"), ("int8 with outliers", "its outliers"):
         models = pair(name)
-        with (
-            mock.patch.object(importlib.import_module(library), "__version__", "9.1.0"),
-            warnings.catch_warnings(record=True) as caught,
-        ):
+        with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             assert assert_equal_step(*models, UNEVEN, directly)
-        assert rank() or any("and this is 9.1.0" in str(x.message) for x in caught)
+        assert rank() or any(cause in str(x.message) for x in caught)
 
 
-def test_an_unknown_version_gathers_and_warns(libraries):
-    libraries.ranks(unknown_versions, workers=3, imports=IMPORTS)
+def test_a_version_that_quantizes_in_another_way_gathers_and_warns(libraries):
+    libraries.ranks(changed_libraries, workers=3, imports=IMPORTS)
 
 
 def compiled_layers():

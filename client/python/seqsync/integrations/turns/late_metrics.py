@@ -3,11 +3,12 @@
     outputs = model(**inputs)
     entropy = accelerator.gather(outputs.entropy)     # needs the other ranks before backward()
 
-So `compute_loss` runs twice. A copy of the trainer, which gathers nothing, computes the loss. After
-the backward pass, the trainer itself gets the same outputs, and logs what the plain run logs.
+So `compute_loss` runs twice. A stand-in for the trainer, which gathers nothing, computes the loss.
+After the backward pass, the trainer itself gets the same outputs, and logs what the plain run logs.
 
-That is right only for code that has been read: the unchanged methods of a tested version. Any other
-step runs once, as it is.
+That is right if the loss is complete before the first gather, and if the method changes nothing but
+the trainer's own numbers. The first run checks this in every step, whatever the version of TRL. If
+it fails, or if the script has its own method, the step runs once, as it is.
 """
 
 from __future__ import annotations
@@ -16,17 +17,20 @@ import contextlib
 import copy
 import functools
 import inspect
+import types
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 import torch
 from torch import Tensor
 
 from seqsync import _patches
-from seqsync.errors import UnsupportedError
+from seqsync.errors import UnsupportedError, warn
 from seqsync.integrations import trl, versions
 from seqsync.torch._core import streams
+from seqsync.torch._internals import compat
+from seqsync.torch._models.sending.values import is_scalar
 
 # Earlier versions compute the metrics from the logits, which costs more than a replay.
 _OLDEST = "1.20"
@@ -37,8 +41,9 @@ _METHODS = {
     ),
 }
 _WRAPPED_BY_SEQSYNC = "training_step", "compute_ref_log_probs"
+_ONLY_READ = "args", "model"  # the trainer's objects that the first run may use
 
-_with_random_reference: weakref.WeakSet[Any] = weakref.WeakSet()  # trainers
+_running_once: weakref.WeakSet[Any] = weakref.WeakSet()  # trainers
 
 
 @contextlib.contextmanager
@@ -56,7 +61,7 @@ def if_known(trainer: Any) -> Iterator[None]:
 
 def _is_known(trainer: Any) -> bool:
     homes = _METHODS.keys() & {base.__module__ for base in trl.bases_of(trainer)}
-    if len(homes) != 1 or not versions.is_between("trl", _OLDEST):
+    if len(homes) != 1 or not versions.is_at_least("trl", _OLDEST):
         return False
     (home,) = homes
     for name in _METHODS[home]:
@@ -68,19 +73,86 @@ def _is_known(trainer: Any) -> bool:
         if getattr(method, "__globals__", {}).get("__name__") != home:
             return False
     has_own_loss = trainer.compute_loss_func is not None or trainer.label_smoother is not None
-    return not has_own_loss and trainer not in _with_random_reference
+    return not has_own_loss and trainer not in _running_once
 
 
-class _Alone:
-    """An accelerator whose gathers return the values of this rank."""
+class _CannotRunTwice(BaseException):
+    """Stops the first run. It is no `Exception`, so that the library's handlers let it pass."""
 
-    def __init__(self, accelerator: object) -> None:
+
+class _FirstRun:
+    """Stands for the model and the accelerator in the first run of `compute_loss`."""
+
+    def __init__(self, model: Callable[..., object], accelerator: Any) -> None:
+        self.outputs: list[object] = []  # of the model
+        self.is_in_model = False
+        self._model = model
         self._accelerator = accelerator
+        self._device = streams.device_of(accelerator.device)
+        self._streams = streams.torch_states(self._device)
+        self._first_gather: int | None = None  # the number of the next autograd node at that time
 
     def __getattr__(self, name: str) -> object:
         if name in ("gather", "gather_for_metrics"):
-            return torch.atleast_1d
-        return getattr(self._accelerator, name)
+            return self._gather
+        value = getattr(self._accelerator, name)
+        return _stop(f"calls accelerator.{name}") if callable(value) else value
+
+    def _gather(self, x: Tensor) -> Any:
+        if self._first_gather is None:
+            self._first_gather = compat.next_node_number()
+        return torch.atleast_1d(x)
+
+    def call_model(self, **arguments: Any) -> object:
+        self._check_streams()
+        if self._first_gather is not None:
+            _stop("calls the model after a gather")
+        self.is_in_model = True
+        self.outputs.append(self._model(**arguments))
+        self.is_in_model = False
+        self._streams = streams.torch_states(self._device)
+        return self.outputs[-1]
+
+    def check(self, loss: Tensor) -> None:
+        self._check_streams()
+        if self._first_gather is not None and loss.grad_fn is not None:
+            if compat.node_number(loss.grad_fn) >= self._first_gather:
+                _stop("computes its loss after a gather")
+
+    def undo_draws(self) -> None:
+        streams.restore_torch(self._device, self._streams)
+
+    def _check_streams(self) -> None:
+        """Trusts a tested version, since another thread of the script may have drawn."""
+        if not versions.is_untested("trl"):
+            return
+        if not all(map(streams.are_equal, self._streams, streams.torch_states(self._device))):
+            _stop("draws random numbers")
+
+
+class _StandIn:
+    """Stands for the trainer in the first run. It has copies of the trainer's numbers."""
+
+    def __init__(self, trainer: Any, accelerator: _FirstRun) -> None:
+        self._trainer = trainer
+        self.accelerator = accelerator
+        self._metrics = {mode: copy.copy(table) for mode, table in trainer._metrics.items()}
+        for table in self._metrics.values():
+            table.clear()
+
+    def __getattr__(self, name: str) -> object:
+        value = getattr(self._trainer, name)
+        if inspect.ismethod(value) and value.__self__ is self._trainer:
+            return types.MethodType(value.__func__, self)
+        if name in _ONLY_READ:
+            return value
+        if not all(map(is_scalar, compat.tree_leaves(value))):
+            _stop(f"uses self.{name}")
+        return vars(self).setdefault(name, copy.deepcopy(value))
+
+
+def _stop(reason: str) -> NoReturn:
+    raise _CannotRunTwice(reason)
 
 
 class _Loss:
@@ -94,24 +166,36 @@ class _Loss:
         trainer = self._trainer
         scores = self._reference_log_probs(inputs)
         if scores is None:
-            _with_random_reference.add(trainer)
+            _running_once.add(trainer)
             return cast(Tensor, type(trainer).compute_loss(trainer, model, inputs, **options))
         inputs = inputs | scores
-        outputs = []
+        first = _FirstRun(model, trainer.accelerator)
+        try:
+            loss = self._compute(_StandIn(trainer, first), first.call_model, inputs, options)
+            first.check(loss)
+        except _CannotRunTwice as reason:
+            self._give_up(str(reason))
+        except Exception as error:  # if the stand-in is not its cause, it comes again below
+            if first.is_in_model or isinstance(error, torch.cuda.OutOfMemoryError):
+                raise
+            self._give_up(f"needs the real trainer ({error})")
+        else:
+            finished = loss.detach().clone()
+            log = functools.partial(self._log, model, first.outputs, inputs, options, finished)
+            self._pending.append(log)
+            return loss
+        first.undo_draws()
+        if first.outputs:
+            model = _Repeating(model, first.outputs)
+        return self._compute(trainer, model, inputs, options)
 
-        def call(**arguments: Any) -> object:
-            outputs.append(model(**arguments))
-            return outputs[-1]
-
-        alone = copy.copy(trainer)
-        alone.accelerator = _Alone(trainer.accelerator)
-        alone._metrics = {mode: copy.copy(table) for mode, table in trainer._metrics.items()}
-        for table in alone._metrics.values():
-            table.clear()
-        loss = _compute_loss(alone, call, inputs, options)
-        log = functools.partial(self._log, outputs, inputs, options, loss.detach().clone())
-        self._pending.append(log)
-        return loss
+    def _give_up(self, reason: str) -> None:
+        _running_once.add(self._trainer)
+        warn(
+            f"each step of {type(self._trainer).__name__} repeats forward passes, which adds 12% "
+            f"to 29% to its FLOPs, since compute_loss of TRL {versions.installed('trl')} {reason}; "
+            "upgrade seqsync, or install an earlier TRL"
+        )
 
     def _reference_log_probs(self, inputs: dict[str, Any]) -> dict[str, Tensor] | None:
         """A call of DPO's reference model after that of the policy would force a replay too.
@@ -132,10 +216,15 @@ class _Loss:
         return {"ref_chosen_logps": chosen, "ref_rejected_logps": rejected}
 
     def _log(
-        self, outputs: list[object], inputs: dict[str, Any], options: dict[str, Any], loss: Tensor
+        self,
+        model: Any,
+        outputs: list[object],
+        inputs: dict[str, Any],
+        options: dict[str, Any],
+        loss: Tensor,
     ) -> None:
         with torch.no_grad(), self._trainer.compute_loss_context_manager():
-            again = _compute_loss(self._trainer, lambda **_: outputs.pop(0), inputs, options)
+            again = self._compute(self._trainer, _Repeating(model, outputs), inputs, options)
         if not again.isclose(loss, rtol=1e-3, equal_nan=True):
             raise UnsupportedError(
                 f"the loss of {type(self._trainer).__name__} depends on a gather or on its own "
@@ -143,12 +232,27 @@ class _Loss:
                 "seqsync runs it as it is"
             )
 
-
-def _compute_loss(
-    trainer: Any, model: Callable[..., object], inputs: dict[str, Any], options: dict[str, Any]
-) -> Tensor:
-    with contextlib.ExitStack() as stack:
+    def _compute(
+        self, trainer: Any, model: object, inputs: dict[str, Any], options: dict[str, Any]
+    ) -> Tensor:
+        """Runs the library's method on the trainer or on its stand-in."""
+        has_scores: _patches.Patch = contextlib.nullcontext()
         if hasattr(trainer, "precompute_ref_logps"):
-            stack.enter_context(_patches.trainer_attribute(trainer, "precompute_ref_logps", True))
-        loss: Tensor = type(trainer).compute_loss(trainer, model, dict(inputs), **options)
-    return loss
+            has_scores = _patches.trainer_attribute(trainer, "precompute_ref_logps", True)
+        with has_scores:
+            loss: Tensor = type(self._trainer).compute_loss(trainer, model, dict(inputs), **options)
+        return loss
+
+
+class _Repeating:
+    """Stands for the model, and returns the `outputs` of its earlier calls first."""
+
+    def __init__(self, model: Any, outputs: list[object]) -> None:
+        self._model = model
+        self._outputs = outputs
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._model, name)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> object:
+        return self._outputs.pop(0) if self._outputs else self._model(*args, **kwargs)

@@ -10,7 +10,8 @@ from seqsync.errors import UnsupportedError, warn
 
 # The models of an older transformers or diffusers are split like any other module.
 OLDEST = {"torch": "2.4", "transformers": "4.57", "diffusers": "0.35"}
-NEWEST_TESTED = {"torch": "2.16", "transformers": "5.27"}  # as in tests/python/constraints.txt
+# As in tests/python/constraints.txt.
+NEWEST_TESTED = {"torch": "2.16", "transformers": "5.27", "diffusers": "0.44"}
 
 
 def _major_and_minor(version: str) -> list[int]:
@@ -20,6 +21,11 @@ def _major_and_minor(version: str) -> list[int]:
 def has_version(library: str, version: str) -> bool:
     """Whether the imported `library` has the major and minor `version`, or a later one."""
     return _major_and_minor(sys.modules[library].__version__) >= _major_and_minor(version)
+
+
+def is_between(library: str, oldest: str, newest: str) -> bool:
+    installed = str(getattr(sys.modules.get(library), "__version__", ""))
+    return _major_and_minor(oldest) <= _major_and_minor(installed) <= _major_and_minor(newest)
 
 
 def is_supported(library: str) -> bool:

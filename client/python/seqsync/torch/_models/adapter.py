@@ -84,6 +84,8 @@ _thread = _Thread()
 
 def family_of(module: nn.Module) -> Family:
     """Returns what is known of the module's library. It imports no library that is not in use."""
+    if type(module).__module__.startswith("diffusers.") and compat.is_supported("diffusers"):
+        compat.check_version("diffusers")
     base = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", None)
     if base is None or not isinstance(module, base):
         return _ANY_MODEL

@@ -2,7 +2,8 @@
 
 Without FlashAttention, such a module cuts Q, K and V at `cu_seqlens`, calls the attention function
 on each piece, and concatenates the results. The library has copied a few forms of that loop to
-dozens of models, whose other code differs. So only the loop's source is compared.
+dozens of models, whose other code differs. So only the loop's syntax tree is compared, with that of
+a known model in the installed version, and without the options of the attention function.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import ast
 import functools
 from types import FunctionType
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from seqsync.torch._models.transformers import sources
 
@@ -32,6 +33,7 @@ _LOOPS = (
     Loop("lfm3_vl", keeps_weights=True),
     Loop("radio", keeps_weights=True),
 )
+_ATTENTION = "attention_interface"
 _FIRST_STATEMENT = f"lengths = {BOUNDS}[1:] - {BOUNDS}[:-1]"
 _FLASH_TESTS = (
     "is_flash_attention_requested(self.config)",
@@ -40,14 +42,22 @@ _FLASH_TESTS = (
 )
 
 
-def loop_of(forward: object) -> Loop | None:
-    """Returns the loop of a forward method, if it has a known one and no other use for `BOUNDS`."""
+def has_loop(forward: object) -> bool:
+    """Returns whether a forward method of the library takes `BOUNDS`, and attends in a loop."""
     function = sources.undecorated(forward)
     if not isinstance(function, FunctionType) or BOUNDS not in function.__code__.co_varnames:
-        return None
+        return False
     if not sources.home(function).startswith("transformers.models."):
+        return False
+    return function.__code__.co_firstlineno in _loops_in(function.__code__.co_filename)
+
+
+def loop_of(forward: object) -> Loop | None:
+    """Returns the loop of a forward method, if it has a known one and no other use for `BOUNDS`."""
+    if not has_loop(forward):
         return None
-    return _loop_at(function.__code__.co_filename, function.__code__.co_firstlineno)
+    code = cast(FunctionType, sources.undecorated(forward)).__code__
+    return _loop_at(code.co_filename, code.co_firstlineno)
 
 
 @functools.lru_cache(128)
@@ -61,14 +71,34 @@ def _loop_at(path: str, line: int) -> Loop | None:
 
 @functools.lru_cache(32)
 def _loops_in(path: str) -> dict[int, str]:
-    """Returns the text of each loop in a file, by the first line of its function."""
-    found = {}
+    """Returns the text of each loop in a file, by its function's first line. It may be empty."""
+    found: dict[int, str] = {}
     for line, _, function in sources.functions_in(path):
         for node in ast.walk(function):
             if isinstance(node, ast.If) and _is_choice_of_loop(node):
                 if _uses_of_windows(node) == _uses_of_windows(function):
-                    found[line] = "\n".join(map(ast.dump, node.orelse))
+                    found[line] = _without_options(ast.Module(node.orelse, []))
+            elif isinstance(node, ast.For | ast.ListComp) and _attention_calls(node):
+                found.setdefault(line, "")
     return found
+
+
+def _attention_calls(tree: ast.AST) -> list[ast.Call]:
+    calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
+    return [call for call in calls if getattr(call.func, "id", None) == _ATTENTION]
+
+
+def _without_options(loop: ast.AST) -> str:
+    """Returns the text of `loop`, without the keyword arguments that are equal in all rounds."""
+    names = (node for node in ast.walk(loop) if isinstance(node, ast.Name))
+    varying = {BOUNDS, *(name.id for name in names if isinstance(name.ctx, ast.Store))}
+
+    def may_vary(node: ast.AST) -> bool:
+        return isinstance(node, ast.Call) or getattr(node, "id", None) in varying
+
+    for call in _attention_calls(loop):
+        call.keywords = [x for x in call.keywords if any(map(may_vary, ast.walk(x)))]
+    return ast.dump(loop)
 
 
 def _is_choice_of_loop(node: ast.If) -> bool:

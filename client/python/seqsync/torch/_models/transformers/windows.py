@@ -20,11 +20,12 @@ import torch
 from torch import Tensor, nn
 
 from seqsync._patches import patched
+from seqsync.errors import warn
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import as_arguments, by_name
 from seqsync.torch._models.transformers import attention_functions, registries, sources
 from seqsync.torch._models.transformers.attention_functions import Function, Result
-from seqsync.torch._models.transformers.window_loops import BOUNDS, loop_of
+from seqsync.torch._models.transformers.window_loops import BOUNDS, has_loop, loop_of
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping, in_graphs, wrap
 from seqsync.torch._sharded.attention.masks import Keys, keys_in_documents
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
@@ -43,8 +44,8 @@ _thread = _Thread()
 
 
 def prepare(module: nn.Module) -> None:
-    """Wraps a module with a known loop, unless its forward method is already replaced."""
-    if loop_of(type(module).forward) and "forward" not in vars(module):
+    """Wraps a module with a loop, unless its forward method is already replaced."""
+    if has_loop(type(module).forward) and "forward" not in vars(module):
         wrap(module, _as_one_window)
 
 
@@ -77,6 +78,14 @@ def _can_join(module: Any) -> bool:
     forward: Any = sources.undecorated(type(module).forward)
     loop = loop_of(forward)
     kind = module.config._attn_implementation
+    if loop is None and kind in _KINDS:
+        warn(
+            f"{type(module).__name__} attends in a loop that this seqsync does not know, so the "
+            "ranks exchange tensors for each window or frame instead of once for each layer; "
+            "that is slow for many windows, so use FlashAttention or upgrade seqsync",
+            key="unknown loop",
+            scope=type(module),
+        )
     if loop is None or kind not in _KINDS or (kind == "eager" and loop.keeps_weights):
         return False
     return registries.is_replaced(kind, forward.__globals__)

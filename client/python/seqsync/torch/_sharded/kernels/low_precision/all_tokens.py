@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import re
-import sys
+from collections.abc import Callable
+from typing import Any
 
+import torch
 from torch import Tensor
 
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, versions
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.pattern import KernelCall, Mismatch
@@ -15,18 +16,45 @@ from seqsync.torch._sharded.kernels.run import begin_split
 from seqsync.torch._sharded.kernels.split import KernelSplit, choose_split
 from seqsync.torch._sharded.rules.labels import Choice
 
-# The oldest and the newest release. A signature does not show how a kernel finds its scales.
-KNOWN_VERSIONS = {"bitsandbytes": ((0, 48), (0, 51)), "torchao": ((0, 13), (0, 18))}
+# The oldest and the newest release. A signature does not show how a kernel finds its scales, so
+# the rules check that in any other release.
+_TESTED = {"bitsandbytes": ("0.48", "0.51"), "torchao": ("0.13", "0.18")}
+_KEEP_TOKENS_APART = "_to_copy _unsafe_view _scaled_mm mm".split()
 
 
-def require_known_version(library: str) -> None:
-    """Raises `Mismatch` unless the rules were written for the imported version of `library`."""
-    version = str(getattr(sys.modules.get(library), "__version__", "without a version"))
-    release = tuple(map(int, re.findall(r"\d+", version)[:2]))
-    oldest, newest = KNOWN_VERSIONS[library]
-    if not oldest <= release <= newest:
-        known = " to ".join(f"{major}.{minor}" for major, minor in (oldest, newest))
-        raise Mismatch(f"its rule is for {library} {known}, and this is {version}")
+def is_tested(library: str) -> bool:
+    return versions.is_between(library, *_TESTED[library])
+
+
+def why_not_by_maxima(run: Callable[[], object], shape: torch.Size) -> str | None:
+    """Returns None if `run` mixes tokens only in products, and in maxima of tensors of `shape`.
+
+    `run` calls a kernel on meta tensors. They have no values, so any call runs the same operators.
+    """
+    try:
+        with torch.no_grad(), _OnlyMaxima(shape):
+            run()
+    except Exception as error:
+        return f"this version may find its scales in another way ({error})"
+    return None
+
+
+class _OnlyMaxima(compat.TorchDispatchMode):
+    def __init__(self, shape: torch.Size) -> None:
+        super().__init__()
+        self._shape = shape
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = func.overloadpacket.__name__
+        if name in ("max", "amax"):
+            is_known = args[0].shape == self._shape  # or else it has been cut into blocks
+        elif func.is_view:
+            is_known = name not in ("slice", "select", "split", "unbind", "as_strided")
+        else:
+            is_known = torch.Tag.pointwise in func.tags or name in _KEEP_TOKENS_APART
+        if not is_known:
+            raise Mismatch(f"it calls {name}")
+        return func(*args, **(kwargs or {}))
 
 
 def split_tokens(kernel: KernelCall, with_padding: bool) -> KernelSplit | None:

@@ -15,7 +15,9 @@ An appended row is zero on one side, so it adds nothing to the gradient of the w
 
 from __future__ import annotations
 
+import functools
 import math
+import types
 from typing import Any, NamedTuple
 
 import torch
@@ -145,12 +147,32 @@ def _describe(kernel: KernelCall) -> _Product:
     )
 
 
+@functools.lru_cache(64)
+@compat.unrecorded
+def _why_unknown(function: Any, options: tuple[object, ...], dtype: torch.dtype) -> str | None:
+    """Follows both methods of torchao's function, as `_OnShard` calls them."""
+    x, weight, grad = torch.empty(3, 1024, 1024, dtype=dtype, device="meta")
+
+    def run() -> None:
+        saved: list[Tensor] = []
+        ctx = types.SimpleNamespace(save_for_backward=lambda *tensors: saved.extend(tensors))
+        function.forward(ctx, x, weight, *options)
+        if list(map(id, saved)) != [id(x), id(weight)]:
+            raise Mismatch("it saves other tensors")
+        ctx.saved_tensors = saved
+        function.backward(ctx, grad)
+
+    return all_tokens.why_not_by_maxima(run, x.shape)
+
+
 def _matmul(kernel: KernelCall) -> object:
-    all_tokens.require_known_version("torchao")
     x = kernel.first.tensor
     if type(x) not in (Sharded, *compat.PLAIN):
         return kernel.decline(f"its input is a {type(x).__name__}")
     product = _describe(kernel)
+    if not all_tokens.is_tested("torchao"):
+        if reason := _why_unknown(product.function, product.options, x.dtype):
+            raise Mismatch(reason)
     has_maxima = product.reduces_in_forward or product.reduces_in_backward
     split = all_tokens.split_tokens(kernel, with_padding=has_maxima)
     if split is None:

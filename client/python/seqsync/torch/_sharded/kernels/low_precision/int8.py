@@ -12,7 +12,7 @@ from torch import Tensor
 
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.low_precision import all_tokens
-from seqsync.torch._sharded.kernels.pattern import KernelCall
+from seqsync.torch._sharded.kernels.pattern import KernelCall, Mismatch
 from seqsync.torch._sharded.kernels.run import run_local, run_split, wrap_results
 from seqsync.torch._sharded.kernels.split import local_part
 from seqsync.torch._sharded.kernels.table import READ_STATE, entry
@@ -21,7 +21,6 @@ _PATTERN = "A:...* B:** bias:* -> ...* | state"
 
 
 def _int8_product(kernel: KernelCall) -> object:
-    all_tokens.require_known_version("bitsandbytes")
     if kernel.arguments["B"].requires_grad:
         return kernel.decline("it trains its 8-bit weight (has_fp16_weights=True)")
     state = kernel.arguments["state"]
@@ -36,7 +35,9 @@ def _int8_product(kernel: KernelCall) -> object:
     rows = local.flatten(0, -2)
     extended = torch.cat([rows, _row_of_outliers(call, rows, state.threshold)])
     y = run_local(kernel, split, A=extended)
-    if y.grad_fn is not None:  # it would keep this copy, which its backward pass does not read
+    if not all_tokens.is_tested("bitsandbytes"):
+        _check_outliers(call, getattr(state, "idx", None), extended[-1:])
+    elif y.grad_fn is not None:  # it would keep this copy, which its backward pass never reads
         y.grad_fn.tensors = [None if x is extended else x for x in y.grad_fn.tensors]
     return wrap_results(kernel, split, y[:-1].unflatten(0, local.shape[:-1]))
 
@@ -47,12 +48,15 @@ def _row_of_outliers(call: SplitCall, rows: Tensor, threshold: float) -> Tensor:
     return all_tokens.max_over_ranks(call, has_outlier).to(rows.dtype) * (2 * threshold)
 
 
-def _dequantized_product(kernel: KernelCall) -> object:
-    """For training on CPUs, bitsandbytes dequantizes the weight, and leaves the input as it is."""
-    all_tokens.require_known_version("bitsandbytes")
-    return run_split(kernel)
+def _check_outliers(call: SplitCall, columns: object, row: Tensor) -> None:
+    """Raises `Mismatch` unless the library has chosen the `columns` of `row` on all ranks."""
+    expected = row[0].nonzero().flatten().tolist()
+    is_right = isinstance(columns, Tensor) and columns.tolist() == expected
+    if not all(flag for (flag,) in call.group.numbers(is_right)):
+        raise Mismatch("this version finds its outliers in another way")
 
 
 entry("_functions.MatMul8bitLt", _PATTERN, _int8_product)
-entry("_functions.MatMul8bitFp", _PATTERN, _dequantized_product)
+# For training on CPUs, bitsandbytes dequantizes the weight, and leaves the input as it is.
+entry("_functions.MatMul8bitFp", _PATTERN)
 READ_STATE.update(["_functions.MatMul8bitLt", "_functions.MatMul8bitFp"])

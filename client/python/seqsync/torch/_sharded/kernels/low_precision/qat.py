@@ -10,6 +10,7 @@ import functools
 import torch
 from torch import Tensor
 
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.low_precision import all_tokens
@@ -35,7 +36,6 @@ def _is_within_tokens(kernel: KernelCall) -> bool:
 
 def _integer_scales(kernel: KernelCall, for_groups: bool) -> object:
     """With one block for each token, the results lack the axis of the channels."""
-    all_tokens.require_known_version("torchao")
     if not _is_within_tokens(kernel):
         raise Mismatch(_SPANS_TOKENS)
     size = kernel.arguments["block_size"][-1]
@@ -46,12 +46,13 @@ def _integer_scales(kernel: KernelCall, for_groups: bool) -> object:
 
 
 def _float8_scales(kernel: KernelCall) -> object:
-    all_tokens.require_known_version("torchao")
     if _is_within_tokens(kernel):
         return run_split(kernel)
     x = kernel.first.tensor
     if tuple(kernel.arguments["block_size"]) != tuple(x.shape):
         return kernel.decline(_SPANS_TOKENS)
+    if not all_tokens.is_tested("torchao") and (reason := _why_unknown(kernel)):
+        raise Mismatch(reason)
     split = all_tokens.split_tokens(kernel, with_padding=True)
     if split is None:
         return NotImplemented
@@ -61,6 +62,13 @@ def _float8_scales(kernel: KernelCall) -> object:
     largest = _largest_magnitude(call, local_part(call, kernel.first, split))
     ones = [1] * x.ndim
     return kernel.run(tensor=largest.view(ones), block_size=ones)
+
+
+@compat.unrecorded
+def _why_unknown(kernel: KernelCall) -> str | None:
+    x = kernel.first.tensor
+    meta = torch.empty(x.shape, dtype=x.dtype, device="meta")
+    return all_tokens.why_not_by_maxima(lambda: kernel.run(tensor=meta), x.shape)
 
 
 def _largest_magnitude(call: SplitCall, local: Tensor) -> Tensor:
@@ -76,7 +84,6 @@ def _largest_magnitude(call: SplitCall, local: Tensor) -> Tensor:
 
 
 def _round_to_float8(kernel: KernelCall) -> object:
-    all_tokens.require_known_version("torchao")
     x = kernel.first.tensor
     if not is_split(x):
         return NotImplemented
