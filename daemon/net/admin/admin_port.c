@@ -54,6 +54,7 @@ static void port_answer(struct admin_port *port, zmq_msg_t *parts, uint32_t part
                         Seqsync__Admin__Answer *answer)
 {
     struct zsock_part out[ZSOCK_PARTS_MAX];
+    assert(part_count >= 1 && part_count <= ZSOCK_PARTS_MAX);
     answer->protocol = WIRE_PROTOCOL;
     size_t length = frame_encode(&answer->base, port->out, WIRE_ADMIN_ANSWER_MAX);
     if (length == 0) {
