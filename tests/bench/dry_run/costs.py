@@ -37,6 +37,7 @@ _PRODUCTS = {"mm": 0, "bmm": 0, "addmm": 1, "baddbmm": 1}  # the place of the le
 _GATHERS = {"index", "index_select", "gather", "nll_loss_forward"}
 _SCATTERS = {"_index_put_impl_", "index_copy", "index_copy_", "index_add", "index_add_"}
 _OVERWRITES = {"copy_", "fill_", "zero_", "_foreach_copy_", "_chunk_cat", "split_with_sizes_copy"}
+_OVERWRITES |= {"fsdp::chunk_cat_mixed_dtype", "fsdp::_all_gather_copy_out_"}
 
 
 class Cost(NamedTuple):

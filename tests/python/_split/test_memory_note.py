@@ -86,7 +86,10 @@ def outside(job):
     p.grad = torch.empty_like(p)
     optimizer = torch.optim.SGD([p], 0.1, momentum=0.9)
     optimizer.step()
-    held = "60.0 GiB of weights of Sequential, 2.0 GiB of optimizer state, 1.0 GiB of gradients"
+    held = (
+        "60.0 GiB of weights of Sequential, 2.4 GiB of memory outside this process's allocator, "
+        "2.0 GiB of optimizer state, 1.0 GiB of gradients"
+    )
     with noting("has not split this code", held, "Shard the weights"):
         mebibytes(18_000)
     with noting("has not split this code", "Next: Run this code on smaller pieces"):

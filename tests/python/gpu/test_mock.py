@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from parity import assert_close, gradient
 from torch import nn
+from versions import needs
 
 from gpu.support import fully_shard, process_group
 
@@ -60,6 +61,46 @@ def operators_without_a_cpu_kernel():
 @pytest.mark.thorough
 def test_norms_and_transforms_have_the_values_of_the_cpu(gpus):
     gpus(operators_without_a_cpu_kernel, workers=1)
+
+
+def operators_outside_aten():
+    def results(device):
+        x = torch.arange(24.0, device=device)
+        joined = x.new_empty(2, 24)
+        torch.ops.fsdp.chunk_cat_mixed_dtype([x.bfloat16(), x / 3], 0, 2, out=joined)
+        parts = [x.new_empty(8), x.new_empty(16)]
+        torch.ops.fsdp._all_gather_copy_out_(parts, x, [4, 8], [2, 2], 2)
+        rounded = torch.ops.quantization._FloatToBfloat16Quantized(x.view(4, 6))
+        return joined, *parts, rounded.view(torch.int16)
+
+    for actual, expected in zip(results("cuda"), results("cpu"), strict=True):
+        assert actual.cpu().equal(expected)
+
+
+@needs("torch", "2.16", "FSDP2's own kernels")
+def test_operators_outside_aten_have_the_values_of_the_cpu(gpus):
+    gpus(operators_outside_aten, workers=1)
+
+
+def memory_of_nccl(folder):
+    """Returns its MiB after a collective, and after an all-to-all."""
+    process_group("nccl", folder)
+    x = torch.ones(2, device="cuda")
+    dist.all_reduce(x)
+    opened = mock_gpu.nccl_bytes()
+    dist.all_to_all_single(x.clone(), x)
+    connected = mock_gpu.nccl_bytes()
+    with pytest.raises(torch.cuda.OutOfMemoryError):
+        torch.empty(1 << 30, dtype=torch.uint8, device="cuda")
+    with pytest.raises(RuntimeError, match="out of memory"):
+        dist.all_reduce(x, group=dist.new_group())
+    return opened >> 20, connected >> 20
+
+
+@pytest.mark.parametrize("nodes, of_peer", [(1, 448), (2, 28)])
+def test_a_communicator_takes_memory(gpus, tmp_path, nodes, of_peer):
+    sizes = gpus(memory_of_nccl, tmp_path, nodes=nodes, env=mock_gpu.settings(memory_mib=2000))
+    assert sizes == [(1024, 1024 + of_peer)] * 2
 
 
 def reuse_a_block_that_another_stream_reads(records_stream):

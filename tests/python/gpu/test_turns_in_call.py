@@ -1,6 +1,7 @@
 """The loops of _split with NCCL, CUDA's streams and its allocator, and what they keep."""
 
 import gc
+import math
 import os
 
 import mock_gpu
@@ -8,13 +9,13 @@ import pytest
 import torch
 import torch.distributed as dist
 from _split import loops, short, states, test_drawn
-from _split.support import Job, compare, error
+from _split.support import WIDTH, Job, Net, compare, error, expecting
 from torch import nn
 from turns.support import flat_state, set_variable
 from versions import needs
 
 import seqsync.torch
-from gpu.support import process_group
+from gpu.support import fully_shard, process_group
 
 pytestmark = [pytest.mark.slow, pytest.mark.thorough]
 
@@ -57,6 +58,51 @@ def test_a_relay_and_a_replay(gpus, tmp_path):
 def test_drawn_loops_in_two_groups(gpus, tmp_path):
     cases = test_drawn.drawn(test_drawn.seeds_from(0, 4), ("DDP", "FSDP2"))
     gpus(compare_on_gpus, tmp_path, 2, cases, nodes=2, workers=2)
+
+
+class Scale(nn.Module):
+    """It computes in float32, as many norms do, so its gradient has that dtype."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.ones(WIDTH))
+
+    def forward(self, x):
+        return (self.weight * x.float()).to(x.dtype)
+
+
+@expecting(tolerance=1e-2)  # for bfloat16
+def with_reduce_dtype(job):
+    """As in verl: weights and sums in float32, passes in bfloat16, and accumulation."""
+    from torch.distributed._composable.fsdp import MixedPrecisionPolicy
+
+    def make():
+        net = Net(reentrant=False).cuda()
+        net.last = nn.Sequential(Scale().cuda(), net.last)
+        for module in (*net.blocks, net):
+            fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32))
+        return net
+
+    model = job.wrap(make, wrapper="none")
+    for i in range(6):
+        x = job.batch()
+        with job.no_sync(model, i == 2):
+            job.backward(job.gathered(error(model(x), x), i == 4), model)
+        if i % 2:
+            job.step(model)
+
+
+def mixes_gradients(folder):
+    """Returns whether FSDP2 has copied gradients of two dtypes in one call."""
+    with mock_gpu.tracing() as trace:
+        compare_on_gpus(folder, 2, [("FSDP2", with_reduce_dtype)])
+    copies = [x.operands[:-1] for x in trace.launches if x.name == "fsdp::chunk_cat_mixed_dtype"]
+    return any(len({x.bytes // math.prod(x.shape) for x in each}) == 2 for each in copies)
+
+
+@needs("torch", "2.16", "FSDP2's copy of mixed gradients")
+def test_fsdp2_with_a_reduce_dtype(gpus, tmp_path):
+    assert all(gpus(mixes_gradients, tmp_path))
 
 
 def with_memory_options(folder):

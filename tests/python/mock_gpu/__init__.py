@@ -30,6 +30,7 @@ COUNTERS = {
     "h2d": "bytes copied to the device",
     "d2h": "bytes copied from it",
     "collectives": "calls of NCCL, of which a group counts once",
+    "communicators": "those that NCCL has opened",
     "received": "bytes from other ranks, except in reductions",
     "cudnn_plans": "execution plans that cuDNN has built",
     "findings": "faults that the mock has reported",
@@ -78,6 +79,14 @@ def counting():
     before = counters()
     yield (result := {})
     result.update({name: value - before[name] for name, value in counters().items()})
+
+
+def nccl_bytes():
+    """Returns the GPU's memory outside PyTorch's allocator, which only NCCL takes here."""
+    import torch
+
+    free, total = torch.cuda.mem_get_info()
+    return total - free - torch.cuda.memory_reserved()
 
 
 def pinned_peak():

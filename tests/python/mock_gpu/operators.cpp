@@ -1,4 +1,4 @@
-// Gives the mock GPUs their numbers, by wrapping every CUDA kernel of aten.
+// Gives the mock GPUs their numbers, by wrapping every CUDA kernel of PyTorch.
 //
 // The real kernel runs first, so that PyTorch checks its arguments, allocates and launches. Then
 // the CPU kernel, or a function of values.py, fills the same memory.
@@ -25,8 +25,10 @@ using torch::jit::Stack;
 
 constexpr size_t SMALL_BYTES = 1 << 20; // up to which a tensor of any type has values
 
-// Patterns of operator names.
+// Patterns of operator names. Those of aten lack their namespace.
 
+// These reach the mock's NCCL.
+const char COLLECTIVES[] = "c10d::(?!check_for_nan).*";
 // These launch nothing themselves.
 const char UNWRAPPED[] = "set_|is_set_to|resize_|record_stream|_local_scalar_dense|is_pinned|"
                          "_pin_memory|_efficientzerotensor|_fused_sdp_choice|_use_.*|"
@@ -356,7 +358,11 @@ class Launch
 
     void clear_results()
     {
-        for (const Tensor &x : tensors_in(results())) {
+        std::vector<Tensor> outputs = tensors_in(results());
+        for (size_t i = 0; i < arguments.size(); i++)
+            if (results().empty() && handle.schema().arguments()[i].is_out())
+                collect(arguments[i], outputs);
+        for (const Tensor &x : outputs) {
             // cuDNN's attention also returns the offsets of its sequences, which it only reads.
             auto writes = [&](const Operand &each) {
                 return each.is_written && each.tensor.is_same(x);
@@ -516,14 +522,19 @@ void fill_new_memory(const Tensor &x)
     memset(mock::on_host(start_of(x)), has_noise() ? (int)(draw_noise() % 256) : 0xff, span_of(x));
 }
 
+// PyTorch has a public way to this only from 2.9 on. build.py lifts the access control.
+const c10::KernelFunction &cuda_kernel_of(const c10::OperatorHandle &handle)
+{
+    return handle.operatorDef_->op.lookup(c10::DispatchKeySet(DispatchKey::CUDA));
+}
+
 struct Kernel final : c10::OperatorKernel {
     Operator op;
 
     Kernel(const c10::OperatorHandle &handle, const std::string &name)
     {
         op.name = name;
-        // PyTorch has a public way to this only from 2.9 on. build.py lifts the access control.
-        op.real = handle.operatorDef_->op.lookup(c10::DispatchKeySet(DispatchKey::CUDA));
+        op.real = cuda_kernel_of(handle);
         op.in_python = c10::Dispatcher::singleton().findSchema(
             {"mock_gpu::" + name, handle.schema().overload_name()});
         op.reads_back = matches<READS_BACK>(name);
@@ -545,10 +556,19 @@ struct Kernel final : c10::OperatorKernel {
     }
 };
 
+// A kernel in Python gets its values from the operators that it calls.
+bool is_compiled(const c10::KernelFunction &kernel)
+{
+    return kernel.isValidUnboxed() || kernel.isValidSymUnboxed();
+}
+
 bool is_wrapped(const c10::OperatorHandle &handle, const std::string &name)
 {
     if (!handle.hasKernelForDispatchKey(DispatchKey::CUDA))
         return matches<ALSO_WRAPPED>(name);
+    const bool is_aten = name.find("::") == std::string::npos;
+    if (!is_aten && (matches<COLLECTIVES>(name) || !is_compiled(cuda_kernel_of(handle))))
+        return false;
     const auto &returns = handle.schema().returns();
     const c10::AliasInfo *alias = returns.empty() ? nullptr : returns[0].alias_info();
     const bool is_view = alias && !alias->isWrite();
@@ -558,15 +578,13 @@ bool is_wrapped(const c10::OperatorHandle &handle, const std::string &name)
 
 extern "C" void mock_gpu_wrap_kernels()
 {
-    const std::string prefix = "aten::";
+    const std::regex aten("^aten::");
     c10::Dispatcher &dispatcher = c10::Dispatcher::singleton();
     static auto &registrations = *new std::vector<c10::RegistrationHandleRAII>;
     for (const c10::OperatorName &full_name : dispatcher.getAllOpNames()) {
         const auto handle = dispatcher.findSchema(full_name);
-        if (!handle || full_name.name.rfind(prefix, 0) != 0)
-            continue;
-        const std::string name = full_name.name.substr(prefix.size());
-        if (!is_wrapped(*handle, name))
+        const std::string name = std::regex_replace(full_name.name, aten, "");
+        if (!handle || !is_wrapped(*handle, name))
             continue;
         auto kernel =
             c10::KernelFunction::makeFromBoxedFunctor(std::make_unique<Kernel>(*handle, name));

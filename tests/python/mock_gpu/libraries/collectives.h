@@ -22,6 +22,7 @@ struct ncclComm {
     std::vector<int64_t> sends;    // so far, to each member
     std::vector<int64_t> receives; // likewise
     std::set<int> buffered_peers;
+    int64_t device_bytes = 0;
 
     int size() const
     {

@@ -11,9 +11,11 @@ namespace mock
 {
 namespace
 {
-// NCCL allocates buffers for a peer when it first sends to it or receives from it, outside of
-// PyTorch's cache. Their size is assumed.
-constexpr int64_t PEER_BUFFER_BYTES = 16 << 20;
+// NCCL allocates outside of PyTorch's cache: when a communicator opens, and when it first sends to
+// a peer or receives from it. docs/development/mock-gpus.md has the sources of these sizes.
+constexpr int64_t COMMUNICATOR_BYTES = 1 << 30;
+constexpr int64_t NVLINK_PEER_BYTES = 448 << 20; // for 32 channels
+constexpr int64_t NETWORK_PEER_BYTES = 28 << 20; // for 2
 constexpr int CUSTOM_OPERATORS = 1024;
 
 thread_local std::vector<Call> grouped;
@@ -30,6 +32,23 @@ ncclResult_t launch_group()
     return ncclSuccess;
 }
 
+bool allocate_buffers(ncclComm &communicator, int64_t bytes)
+{
+    if (!reserve(communicator.device, bytes))
+        return false;
+    communicator.device_bytes += bytes;
+    return true;
+}
+
+// All peers of a communicator get as few channels as its slowest link has.
+int64_t bytes_per_peer(const ncclComm &communicator)
+{
+    for (const Member &member : communicator.links.members)
+        if (member.node != communicator.links.members[0].node)
+            return NETWORK_PEER_BYTES;
+    return NVLINK_PEER_BYTES;
+}
+
 bool allocate_peer_buffers(const Call &call)
 {
     ncclComm &communicator = *call.communicator;
@@ -39,7 +58,7 @@ bool allocate_peer_buffers(const Call &call)
         const bool is_used = call.sends_to(peer) || call.receives_from(peer);
         if (!is_used || peer == communicator.index || communicator.buffered_peers.count(peer))
             continue;
-        if (!reserve(communicator.device, PEER_BUFFER_BYTES))
+        if (!allocate_buffers(communicator, bytes_per_peer(communicator)))
             return false;
         communicator.buffered_peers.insert(peer);
     }
@@ -96,6 +115,9 @@ ncclResult_t open_communicator(ncclComm_t *result, uint64_t id, int index, int s
             return ncclInvalidUsage;
         }
     }
+    if (!allocate_buffers(communicator, COMMUNICATOR_BYTES))
+        return ncclUnhandledCudaError;
+    count("communicators");
     return ncclSuccess;
 }
 
@@ -108,8 +130,7 @@ ncclResult_t close_communicator(ncclComm_t communicator, bool aborts)
     communicator->links.is_aborted = aborts;
     drain();
     communicator->links.close();
-    const auto peers = (int64_t)communicator->buffered_peers.size();
-    reserve(communicator->device, -PEER_BUFFER_BYTES * peers);
+    reserve(communicator->device, -communicator->device_bytes);
     return ncclSuccess;
 }
 } // namespace
