@@ -105,12 +105,13 @@ def separate_calls(folder):
     def step(net):
         return test_separate.train(lambda x: net(x.cuda()).cpu())
 
+    assert list(communicator._backends) == [("cuda", range(4), "exchanges")]  # for the weights
     with mock.patch.object(torch.cuda, "empty_cache") as empty_cache, recorded() as operations:
         test_separate.compare(model, reference, step)  # the first call stays whole
     opened = list(communicator._backends)
-    assert empty_cache.call_count >= len(opened)
-    blocks = {(0, 1, 2, 3), (0, 1) if rank() < 2 else (2, 3)}
-    assert {tuple(ranks) for kind, ranks, _ in operations if kind == "broadcast"} == blocks
+    assert empty_cache.call_count >= len(opened) == 3
+    node = (0, 1) if rank() < 2 else (2, 3)
+    assert {tuple(ranks) for kind, ranks, _ in operations if kind == "broadcast"} == {node}
 
     test_separate.force([range(4), range(2), range(2, 4), range(3, 4)])
     test_separate.compare(model, reference, step)

@@ -374,7 +374,8 @@ class DeviceTransport(HostTransport):
             return
         links = self._communicators(buckets[0].device)
         # With several groups, attention does not use the communicator of all ranks.
-        self._queue = BucketQueue(links, buckets, "exchanges" if self._is_world else "buckets")
+        delays_attention = overlap and not self._is_world
+        self._queue = BucketQueue(links, buckets, "buckets" if delays_attention else "exchanges")
         if self._is_world and links.holder is None:
             self._agree(links, "backward()")
             links.holder = self

@@ -101,6 +101,7 @@ class Gradients:
         self._by_ddp: set[int] = set()
         self._by_ddp_is_spent = False  # the next forward pass replaces it
         self.enabled = True  # False inside `no_sync`
+        self.may_overlap = True  # or else NCCL gets the buckets only at the end of a pass
         self.wire_format = "f32"
         self.buckets: list[Bucket] = []
         self._parameters: list[nn.Parameter] = []
@@ -207,6 +208,7 @@ class Gradients:
         self._late = set()
         buckets = enumerate(self._members if in_step else ())
         self._waiting = {i: set(map(id, members)) for i, members in buckets}
+        overlap &= self.may_overlap
         self.group.transport.expect_buckets(self.buckets if in_step else (), overlap)
 
     def drop_stale_means(self) -> None:

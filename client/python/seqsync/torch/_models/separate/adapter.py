@@ -162,6 +162,7 @@ class SeparateAdapter(Adapter):
         """Runs the calls of all ranks, in a step that carries the gradient buckets. Collective."""
         self.subgroups.prepare()
         group = self.context.runtime.group
+        self.context.runtime.backward.gradients.may_overlap = False
         with self.context.step([group.size], placement="contiguous") as step:
             self.subgroups.open_communicators()
             planned = self._plan(own)
