@@ -135,6 +135,16 @@ def test_the_verdict_says_whether_the_peak_falls(mebibytes, phase, text):
     assert text in report.as_json(judge(*runs), runs, 2)["reason"]
 
 
+@pytest.mark.parametrize("added, is_named", [(100, False), (600, True)])
+def test_the_verdict_says_if_nccl_takes_the_saving(added, is_named):
+    runs = [run(), run()]
+    runs[0].ranks[0].outside_bytes = 1000 << 20
+    vars(runs[1].ranks[0]).update(peak_bytes=512 << 20, outside_bytes=(1000 + added) << 20)
+    result = report.as_json(judge(*runs), runs, 2)
+    assert result["saves_memory"]
+    assert (f"{added} MiB more are in use outside PyTorch" in result["reason"]) == is_named
+
+
 @pytest.mark.parametrize("shares, is_blamed", [([1.0], True), ([1.0, 0.5], False)])
 def test_a_whole_head_is_not_blamed_for_the_peak_beside_a_split_model(shares, is_blamed):
     runs = [run(), run()]

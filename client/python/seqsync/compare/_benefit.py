@@ -24,7 +24,11 @@ def sentence(plain: CommandRun, split: CommandRun) -> str:
     after = _fullest(split)
     ratio = after.peak_bytes / before.peak_bytes
     if saves_memory(plain, split):
-        return f"The peak of memory falls to {ratio:.2f} of the plain run's"
+        text = f"The peak of memory falls to {ratio:.2f} of the plain run's"
+        added = after.outside_bytes - before.outside_bytes
+        if after.peak_bytes + added >= _NOTABLE_RATIO * before.peak_bytes:
+            text += f", but {size_text(added)} more are in use outside PyTorch, as by NCCL"
+        return text
     return (
         f"But the variable {'hardly helps' if ratio < 1 else 'does not help'} here: the peak of "
         f"memory is {ratio:.2f} times the plain run's. {_cause(before, after)}"

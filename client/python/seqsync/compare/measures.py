@@ -108,6 +108,10 @@ def peak_bytes(run: CommandRun) -> int | None:
     return max(peaks) if peaks and run.is_complete else None
 
 
+def outside_bytes(run: CommandRun) -> int | None:
+    return max((x.outside_bytes for x in run.ranks.values() if x.outside_bytes), default=None)
+
+
 def step_seconds(run: CommandRun) -> float | None:
     """Returns the median without the first step, which includes the start of the script."""
     seconds = [step.seconds for step in steps_of(run)[1:]]

@@ -90,6 +90,7 @@ class RankRecord:
     peak_phase: str = PeakPhase.FORWARD
     forward_bytes: int = 0  # in use when a backward pass begins
     resting_bytes: int = 0  # in use after a step
+    outside_bytes: int = 0  # of its GPU, that CUDA, NCCL and other processes have after a step
 
     def write(self, folder: str) -> None:
         """Renames the file into place, since the command reads it at any time."""

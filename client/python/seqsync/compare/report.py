@@ -6,7 +6,7 @@ import math
 import os
 import re
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import seqsync
@@ -115,28 +115,18 @@ def _samples_text(plain: StepOfRun, split: StepOfRun) -> str:
 def _cost_table(plain: CommandRun, split: CommandRun) -> list[str]:
     if not split.ranks:
         return []
-    has_gpu = any(record.gpu for record in split.ranks.values())
-    peaks = [measures.peak_bytes(run) for run in (plain, split)]
-    seconds = [measures.step_seconds(run) for run in (plain, split)]
-    return _aligned(
-        [
-            ["", "plain", "split", "ratio"],
-            [
-                f"peak {'GPU' if has_gpu else 'CPU'} memory of the fullest rank",
-                *("-" if x is None else size_text(x) for x in peaks),
-                _ratio_text(*peaks),
-            ],
-            [
-                "time of a step",
-                *("-" if x is None else f"{x:.3g} s" for x in seconds),
-                _ratio_text(*seconds),
-            ],
-        ]
-    )
 
+    def row(name: str, measure: Callable[..., Any], text_of: Callable[..., str]) -> list[str]:
+        before, after = measure(plain), measure(split)
+        ratio = f"{after / before:.2f}" if before and after else "-"
+        return [name, *("-" if x is None else text_of(x) for x in (before, after)), ratio]
 
-def _ratio_text(plain: float | None, split: float | None) -> str:
-    return f"{split / plain:.2f}" if plain and split else "-"
+    device = "GPU" if any(record.gpu for record in split.ranks.values()) else "CPU"
+    rows = [row(f"peak {device} memory of the fullest rank", measures.peak_bytes, size_text)]
+    if device == "GPU":
+        rows.append(row("GPU memory outside PyTorch", measures.outside_bytes, size_text))
+    rows.append(row("time of a step", measures.step_seconds, "{:.3g} s".format))
+    return _aligned([["", "plain", "split", "ratio"], *rows])
 
 
 def _split_lines(split: CommandRun) -> Iterator[str]:
@@ -206,6 +196,7 @@ def _run_json(run: CommandRun, plain: CommandRun) -> dict[str, Any]:
         "precision": measures.precision(run) if run.ranks else None,
         "peak_bytes": measures.peak_bytes(run),
         "reserved_bytes": max(reserved, default=None),
+        "outside_bytes": measures.outside_bytes(run),
         "step_seconds": measures.step_seconds(run),
         "steps": steps,
     }

@@ -59,3 +59,6 @@ def write_to(record: RankRecord) -> None:
     record.resting_bytes = readings.in_use.get(PeakPhase.UPDATE, 0)
     if record.gpu:
         record.reserved_bytes = _reserved.peak
+        free, total = torch.cuda.mem_get_info()
+        outside = total - free - torch.cuda.memory_reserved()
+        record.outside_bytes = max(record.outside_bytes, outside)
