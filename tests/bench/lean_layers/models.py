@@ -26,7 +26,8 @@ class Llama:
     WIDTH = 4096
     PEAK_TARGET = Target(12, reached=10.3)
     # By whether the allocator has expandable segments.
-    MILLION_TOKENS_TARGETS = {False: Target(5, reached=5.54), True: Target(5, reached=5.96)}
+    # Scaled by the room, from a run that left out the 4.1 GiB of seqsync's communicator.
+    MILLION_TOKENS_TARGETS = {False: Target(5, reached=5.18), True: Target(5, reached=5.57)}
     # Where the search for the tokens that fit begins, by rung.
     TOKENS = {"plain": 70e3, "checkpoints": 8e5, "host": 15e5, "tiles": 45e5, "attention": 45e5}
 

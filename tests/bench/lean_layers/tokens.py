@@ -10,6 +10,7 @@ import functools
 import os
 from typing import NamedTuple
 
+import mock_gpu
 import torch
 from dry_run import host, operations, ranks, timeline
 from dry_run.costs import Cost
@@ -20,7 +21,7 @@ from lean_layers.ladder import RUNGS, TILE_TOKENS
 
 GPUS = 8
 GPU_BYTES = 81559 << 20  # of an H100
-LIBRARY_BYTES = 3 << 30  # assumed, for CUDA's context, NCCL and the workspaces of cuDNN
+LIBRARY_BYTES = 2 << 30  # assumed, for CUDA's context and the workspaces of cuDNN
 # For each parameter. The model has the first two in bf16. The optimizer has a copy in f32, and
 # Adam's two moments.
 WEIGHT_BYTES, GRADIENT_BYTES, OPTIMIZER_BYTES = 2, 2, 12
@@ -37,6 +38,7 @@ class Recording(NamedTuple):
     peak: int  # the most bytes of the steps' tensors
     gradients: int  # the bytes among them that do not grow with the tokens
     besides: int  # the bytes of weights and optimizer state, and of the other layers' gradients
+    nccl: int  # the bytes of FSDP2's and seqsync's communicators
 
 
 def _train(rung, job):
@@ -62,7 +64,7 @@ def _train(rung, job):
                 torch.cuda.synchronize()
                 model.zero_grad()
     peak = torch.cuda.max_memory_allocated() - before
-    return Recording(events, step, peak, gradients, state - gradients)
+    return Recording(events, step, peak, gradients, state - gradients, mock_gpu.nccl_bytes())
 
 
 class Fit(NamedTuple):
@@ -81,7 +83,7 @@ def _fits_near(model, rung, tokens):
     by_rank = ranks.run(job, train=functools.partial(_train, rung))
     own = by_rank[0]
     of_fullest = max(each.peak for each in by_rank) / own.peak
-    room = GPU_BYTES - LIBRARY_BYTES - own.besides
+    room = GPU_BYTES - LIBRARY_BYTES - own.nccl - own.besides
     step = operations.extended(own.step, depth, model.layers)
     downloads = [each.size for each in step if each.cost.kind == "download"]
 

@@ -18,6 +18,7 @@ class Phase(NamedTuple):
     left: int  # allocated at its end
     collectives: int
     holders: list[tuple[str, int]]
+    nccl: int  # the bytes of all communicators at its end
 
 
 class Observer(common.Log):
@@ -43,6 +44,7 @@ class Observer(common.Log):
             torch.cuda.memory_allocated(),
             collectives - self._collectives,
             self._holders.at_peak() if self._holders else [],
+            mock_gpu.nccl_bytes(),
         )
         self._collectives = collectives
         torch.cuda.reset_peak_memory_stats()

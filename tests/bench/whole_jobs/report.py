@@ -13,18 +13,19 @@ SCALING_PERCENT = 5
 # The jobs whose plain runs hold whole logits are so far above those goals that they could lose
 # much of their gain unnoticed. These are the figures that they have reached, by GPUs.
 LENGTHS_REACHED = {
-    "fsdp2": {2: 5.6, 8: 12.8},
-    "zero3": {2: 5.5, 8: 8.7},
-    "qwen3-vl": {2: 7.2, 8: 9.0},
-    "qwen2.5-vl": {2: 4.2, 8: 14.5},
+    "fsdp2": {2: 5.4, 8: 12.0},
+    "zero3": {2: 4.8, 8: 8.0},
+    "qwen3-vl": {2: 7.0, 8: 8.4},
+    "qwen2.5-vl": {2: 4.1, 8: 13.5},
+    "dpo": {8: 6.4},  # which misses the goal
 }
 LENGTH_SPREAD = 0.1  # since those figures are ratios of rounded lengths
 
 METHOD = f"""\
 No GPU has run these jobs. They ran on mock GPUs at their real widths, without values.
   depth    Each job ran with two small numbers of layers, and is extrapolated to the real one.
-  longest  The length at which the highest peak is {USABLE_BYTES / GIB:.1f} GiB, extrapolated from
-           two lengths.
+  longest  The length at which the highest peak and seqsync's communicators together take
+           {USABLE_BYTES / GIB:.1f} GiB, extrapolated from two lengths.
   4 GPUs   The split job ran at one size. Its fixed bytes and further layers follow from 2 GPUs.
   8 GPUs   Nothing ran there. The figures are extrapolated from 2 and 4 GPUs.
   plain    With unsharded weights, the plain job on 2 GPUs stands for those on 4 and 8.
@@ -38,7 +39,8 @@ def print_run(job, result):
     for name, phase in result.phases.items():
         print(
             f"  {name:9}{phase.peak / GIB:6.2f} GiB, {phase.reserved / GIB:6.2f} reserved, "
-            f"{phase.left / GIB:6.2f} left, {phase.collectives} collectives"
+            f"{phase.left / GIB:6.2f} left, {phase.nccl / GIB:5.2f} in NCCL, "
+            f"{phase.collectives} collectives"
         )
         for line, size in phase.holders:
             print(f"    {size / GIB:6.2f} {line}")
@@ -48,6 +50,8 @@ def rows_of_runs(label, plain, split):
     """Compares two runs of the same size."""
     excess = max(split.phases[name].peak - phase.peak for name, phase in plain.phases.items())
     yield exact_row(f"{label}: peak above plain, worst phase", excess / GIB, "GiB", EXCESS_GIB)
+    added = split.last_step.nccl - plain.last_step.nccl
+    yield exact_row(f"{label}: seqsync's communicators", added / GIB, "GiB")
     share = 100 * split.activations / plain.activations
     reported = float("nan") if split.reported_share is None else 100 * split.reported_share
     yield exact_row(f"{label}: share of activations, allocator", share, "%")

@@ -14,7 +14,7 @@ from whole_jobs.jobs import Job, Result
 
 MOST_GPUS = 4  # on which jobs run
 GPU_MIB = 81559 - 800  # an H100, less a CUDA context, which the mock lacks
-USABLE_BYTES = 0.95 * GPU_MIB * 2**20  # the rest is for NCCL and the allocator's gaps
+USABLE_BYTES = 0.95 * GPU_MIB * 2**20  # the rest is for the script's NCCL and the allocator's gaps
 
 
 class Line(NamedTuple):
@@ -23,10 +23,10 @@ class Line(NamedTuple):
     fixed: float
     slope: float
 
-    def longest(self):
-        if self.fixed > USABLE_BYTES:
+    def longest(self, room):
+        if self.fixed > room:
             return 0
-        return (USABLE_BYTES - self.fixed) / self.slope if self.slope > 0 else math.inf
+        return (room - self.fixed) / self.slope if self.slope > 0 else math.inf
 
 
 class Figures(NamedTuple):
@@ -48,6 +48,7 @@ def _on_8_gpus(on_2, on_4):
             peak=further(on_2.phases[name].peak, phase.peak),
             left=further(on_2.phases[name].left, phase.left),
             collectives=further(on_2.phases[name].collectives, phase.collectives),
+            nccl=further(on_2.phases[name].nccl, phase.nccl),
         )
         for name, phase in on_4.phases.items()
     }
@@ -117,9 +118,13 @@ class Scaling:
 
     def longest(self, gpus, is_split):
         """Returns the longest sample that fits in all phases, and the phase that limits it."""
-        lines = self.lines(gpus, is_split)
-        phase = min(lines, key=lambda name: lines[name].longest())
-        return lines[phase].longest(), phase
+        plain = self.result(gpus, False).phases
+        own = self.result(gpus, is_split).phases
+        lengths = []
+        for name, line in self.lines(gpus, is_split).items():
+            of_seqsync = own[name].nccl - plain[name].nccl
+            lengths.append((line.longest(USABLE_BYTES - of_seqsync), name))
+        return min(lengths)
 
     def lines(self, gpus, is_split):
         if is_split and gpus > 2:

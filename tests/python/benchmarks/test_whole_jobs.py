@@ -17,6 +17,10 @@ BENCH = Path(__file__).parents[2] / "bench"
 GIB = 2**30
 
 
+def communicator_bytes(gpus):
+    return GIB + (gpus - 1) * (448 << 20)
+
+
 def by_formula(job, whole_in_layer=0, gathered=0, kept=0, reported=None):
     """Returns the result of a job whose memory is known at any size. The options plant faults."""
     from whole_jobs.jobs import Result
@@ -31,7 +35,8 @@ def by_formula(job, whole_in_layer=0, gathered=0, kept=0, reported=None):
         "step 2": weights + per_token * job.length + job.is_split * GIB,
         "save": weights + job.is_split * kept,
     }
-    phases = {name: Phase(x, x, weights, job.layers * parts, []) for name, x in peaks.items()}
+    nccl = GIB + job.is_split * communicator_bytes(job.gpus)
+    phases = {name: Phase(x, x, weights, job.layers * parts, [], nccl) for name, x in peaks.items()}
     return Result(phases, 1 + job.layers, reported or 1 / parts)
 
 
@@ -45,7 +50,8 @@ def test_the_longest_sample_fills_a_gpu(gpus, is_split):
     scaling = Scaling("fsdp2", run)
     length, phase = scaling.longest(gpus, is_split)
     real = run(Job("fsdp2", gpus, is_split, length, 36))
-    assert real.phases[phase].peak == pytest.approx(USABLE_BYTES)
+    room = USABLE_BYTES - is_split * communicator_bytes(gpus)
+    assert real.phases[phase].peak == pytest.approx(room)
     figures = scaling.figures(gpus, is_split)
     assert (figures.collectives, figures.seconds) == (real.last_step.collectives, real.seconds)
 
@@ -92,3 +98,4 @@ def test_two_gpus_halve_the_activations_of_a_whole_job(tmp_path):
     assert run.returncode == 0, run.stdout + run.stderr
     values = {row["name"]: row["value"] for row in json.loads(path.read_text())["rows"]}
     assert 0 < values["sft on 2: share of activations, allocator"] < 100 / 1.8
+    assert values["sft on 2: seqsync's communicators"] == communicator_bytes(2) / GIB
