@@ -71,7 +71,9 @@ def describe(include, functions, work):
     compile_probe = ["gcc", "-std=c11", "-g", "-shared", "-nostdlib", "-o", work / "probe.so"]
     output(*compile_probe, f"-I{include}", "-xc", "-", input="\n".join(lines))
     omitted = "architecture corpus-path comp-dir-path show-locs elf-needed".split()
-    return output("abidw", *(f"--no-{part}" for part in omitted), work / "probe.so")
+    description = output("abidw", *(f"--no-{part}" for part in omitted), work / "probe.so")
+    # libabigail 2.6 compares types by these hashes, which removing an addition would not update.
+    return re.sub(r" hash='[^']*'", "", description)
 
 
 def remove_compatible_additions(current, released):
