@@ -137,7 +137,7 @@ expect_run() {
         wheel_install() { :; }
         part_docs() { check "a check" ./probe check; }
         part_service() { check_each each ./probe first second; }
-        for name in part_{style,lint,compilers,oldest,older,cpu,tsan,valgrind,fuzz,package} python_lint; do
+        for name in part_{style,lint,compilers,oldest,older,cpu,tsan,valgrind,fuzz,package,debian13} python_lint; do
             eval "$name() { check $name ./probe ${name#part_}; }"
         done
         cpu_prepare() { :; }
@@ -171,8 +171,8 @@ expect_run 'lint python_lint' all 1 "asan-one asan-one_more build-asan build-rel
 compilers cpu first lint older oldest python_lint release-one release-one_more second style test_a test_b"
 grep -q '^skipped: tsan: share 0 does not have this part' out
 expect_run '' failed 0 'lint python_lint'
-SEQSYNC_TEST_SHARE='1 6 7' expect_run package all 1 "build-fuzz build-release build-tsan check compilers cpu first \
-fuzz lint older oldest package python_lint release-one-full release-one_more second style test_a test_b tsan valgrind"
+SEQSYNC_TEST_SHARE='1 6 7' expect_run package all 1 "build-fuzz build-release build-tsan check compilers cpu debian13 \
+first fuzz lint older oldest package python_lint release-one-full release-one_more second style test_a test_b tsan valgrind"
 expect_run '' failed 0 package
 
 expect_run test_a quick 1 'build-release check release-one release-one_more style test_a test_b'
