@@ -30,6 +30,29 @@ jobs:
           path: build/dist/*.whl
           if-no-files-found: error
 
+  run-wheel:
+    needs: wheel
+    runs-on: ${{ matrix.arch == 'aarch64' && 'ubuntu-24.04-arm' || 'ubuntu-24.04' }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        arch: [x86_64, aarch64]
+        image: ["ubuntu:22.04", "ubuntu:24.04"]
+    container:
+      image: ${{ matrix.image }}
+      options: --init
+    env:
+      DEBIAN_FRONTEND: noninteractive
+    steps:
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates python3-venv
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with:
+          name: wheel-${{ matrix.arch }}
+          path: build/dist
+      - run: tests/package/readme.sh build/dist/*.whl
+
   sdist:
     runs-on: ubuntu-24.04
     timeout-minutes: 10

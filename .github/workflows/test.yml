@@ -17,6 +17,17 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        # A runner has 14 GB of disk, so no job makes more than one environment with PyTorch.
+        parts:
+          - style docs service release python lint compilers
+          - oldest older
+          - cpu asan tsan valgrind fuzz
+          - package
+    env:
+      UV_CACHE_DIR: .cache/uv # on the mount of the environments, so that uv links instead of copying
     container:
       image: debian:12
       options: --privileged --init # for network namespaces and systemd-nspawn
@@ -29,9 +40,27 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.parts }}
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: test-logs
+          name: test-logs-${{ strategy.job-index }}
           path: build/test-logs
+
+  readme:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        image: ["ubuntu:22.04", "ubuntu:24.04", "debian:13"]
+    container:
+      image: ${{ matrix.image }}
+      options: --init
+    env:
+      DEBIAN_FRONTEND: noninteractive
+    steps:
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates python3-venv
+      - run: rm -r /var/lib/apt/lists/*
+      - uses: actions/checkout@v4
+      - run: tests/package/readme.sh
