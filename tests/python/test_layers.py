@@ -42,7 +42,7 @@ IMPORTS = {
     "torch._transport.memory torch._transport.parts torch._models torch._internals.profiling "
     "torch._internals.fsdp1_state torch._transport.daemon_sum _option_variables",
     "torch._models": "torch._internals.dynamo torch._plan torch._core torch._sharded "
-    "torch._transport.group",
+    "torch._internals.versions torch._transport.group",
     "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
     "torch._samples": "torch._core torch._sharded torch._models torch._transport.group",
     "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._elastic torch._samples",

@@ -24,6 +24,8 @@ Function = Callable[..., Any]
 # pybind11 writes the C++ types of the arguments into each docstring.
 _TENSOR_TYPES = "torch.Tensor", "at::Tensor"
 
+TRITON = "a Triton kernel"  # its name in messages
+
 # It gets a function's name, the function and its arguments. See _sharded/interop/native.py.
 run_on_plain_tensors: Function | None = None
 
@@ -46,7 +48,7 @@ def call(name: str, function: Function, /, *args: Any, **kwargs: Any) -> Any:
 
 def _wrap_triton(jit: ModuleType) -> None:
     def launcher(original: Function, kernel: object, grid: object) -> Function:
-        return functools.partial(call, "a Triton kernel", original(kernel, grid))
+        return functools.partial(call, TRITON, original(kernel, grid))
 
     if hasattr(jit, "KernelInterface"):  # a script without a GPU may have a stand-in for Triton
         _patches.framework_methods(jit.KernelInterface, {"__getitem__": launcher})

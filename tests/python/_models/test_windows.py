@@ -17,7 +17,8 @@ from transformers.models.qwen2_5_vl import modeling_qwen2_5_vl as qwen
 from versions import needs
 
 import seqsync.torch
-from seqsync.torch._models.transformers import attention_functions, window_loops
+from seqsync.torch._internals import versions
+from seqsync.torch._models.transformers import attention_functions, sources, window_loops
 
 pytestmark = pytest.mark.slow
 SIZES = {"hidden_size": 32, "intermediate_size": 32, "patch_size": 2}
@@ -88,8 +89,11 @@ def in_a_later_release(folder, old, new):
     names = vars(qwen) | {"__file__": str(path)}
     exec(compile(path.read_text(), path, "exec"), names)
     qwen.Qwen2_5_VLVisionAttention.forward = names["forward"]
+    versions.NEWEST_TESTED["transformers"] = "4.0"
+    sources.path_of = lambda model: str(path)  # the known models have changed too
     with warned() as texts:
-        return compare(tower()), texts
+        attempts = compare(tower())
+    return attempts, [text for text in texts if "is newer than" not in text]
 
 
 @pytest.mark.thorough
@@ -151,6 +155,12 @@ def test_all_loops_of_the_library_are_known():
                 bool(window_loops._loop_at(str(path), x)) for x in lines
             )
     assert known and not [name for name in known if not known[name]]
+
+
+@needs("transformers", versions.NEWEST_TESTED["transformers"], "these models")
+def test_each_digest_is_that_of_its_model():
+    for loop in window_loops._LOOPS:
+        assert loop.digest in window_loops._loops_in(sources.path_of(loop.model)).values(), loop
 
 
 class Pooling(nn.Linear):

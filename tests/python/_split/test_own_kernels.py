@@ -136,6 +136,10 @@ def with_an_extension(folder):
         warnings += actual.warnings
     assert [text.split()[0] for text in warnings] == ["cube", "square", "cube"]
 
+    torch.compiler.substitute_in_graph(powers.cube, skip_signature_check=True)(lambda x: x**3)
+    compiled = torch.compile(lambda x: powers.cube(x), backend="eager", fullgraph=True)
+    assert compiled(torch.tensor(2.0)) == 8
+
 
 @pytest.mark.thorough
 def test_a_cpp_extension_runs_on_whole_tensors(launch, tmp_path):

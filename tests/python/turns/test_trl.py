@@ -200,6 +200,7 @@ LATER_LINES = {
     "self._metrics[mode]['most'].append(self.accelerator.gather(loss).max().item())": None,
     "loss = loss / self.accelerator.gather(loss.detach()).max()": "its loss after a gather",
     "self._metrics[mode]['noise'].append(torch.rand(()).item())": "draws random numbers",
+    "self.accelerator.is_main_process and self.state.epoch": "accelerator.is_main_process",
     "self.state.log_history.append({'calls': 1})": "uses self.state",
     "self._metrics[mode]['mode'].append(float(model.training))": "needs the real trainer",
 }

@@ -42,6 +42,8 @@ _METHODS = {
 }
 _WRAPPED_BY_SEQSYNC = "training_step", "compute_ref_log_probs"
 _ONLY_READ = "args", "model"  # the trainer's objects that the first run may use
+# All ranks must stop alike, so a branch on `is_main_process` stops each of them.
+_OF_ACCELERATOR = "device", "num_processes", "parallelism_config"
 
 _running_once: weakref.WeakSet[Any] = weakref.WeakSet()  # trainers
 
@@ -80,6 +82,13 @@ class _CannotRunTwice(BaseException):
     """Stops the first run. It is no `Exception`, so that the library's handlers let it pass."""
 
 
+class _WithoutDraws(compat.TorchDispatchMode):
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if torch.Tag.nondeterministic_seeded in func.tags:
+            _stop("draws random numbers")
+        return func(*args, **(kwargs or {}))
+
+
 class _FirstRun:
     """Stands for the model and the accelerator in the first run of `compute_loss`."""
 
@@ -88,15 +97,21 @@ class _FirstRun:
         self.is_in_model = False
         self._model = model
         self._accelerator = accelerator
-        self._device = streams.device_of(accelerator.device)
-        self._streams = streams.torch_states(self._device)
+        self._watch = contextlib.ExitStack()
         self._first_gather: int | None = None  # the number of the next autograd node at that time
 
     def __getattr__(self, name: str) -> object:
         if name in ("gather", "gather_for_metrics"):
             return self._gather
-        value = getattr(self._accelerator, name)
-        return _stop(f"calls accelerator.{name}") if callable(value) else value
+        if name not in _OF_ACCELERATOR:
+            _stop(f"uses accelerator.{name}")
+        return getattr(self._accelerator, name)
+
+    def watching_draws(self) -> contextlib.ExitStack:
+        """Watches this thread's operators, unless the version is known to draw nothing."""
+        if versions.is_untested("trl"):
+            self._watch.enter_context(_WithoutDraws())  # type: ignore[no-untyped-call]
+        return self._watch
 
     def _gather(self, x: Tensor) -> Any:
         if self._first_gather is None:
@@ -104,30 +119,19 @@ class _FirstRun:
         return torch.atleast_1d(x)
 
     def call_model(self, **arguments: Any) -> object:
-        self._check_streams()
+        self._watch.close()
         if self._first_gather is not None:
             _stop("calls the model after a gather")
         self.is_in_model = True
         self.outputs.append(self._model(**arguments))
         self.is_in_model = False
-        self._streams = streams.torch_states(self._device)
+        self.watching_draws()
         return self.outputs[-1]
 
     def check(self, loss: Tensor) -> None:
-        self._check_streams()
         if self._first_gather is not None and loss.grad_fn is not None:
             if compat.node_number(loss.grad_fn) >= self._first_gather:
                 _stop("computes its loss after a gather")
-
-    def undo_draws(self) -> None:
-        streams.restore_torch(self._device, self._streams)
-
-    def _check_streams(self) -> None:
-        """Trusts a tested version, since another thread of the script may have drawn."""
-        if not versions.is_untested("trl"):
-            return
-        if not all(map(streams.are_equal, self._streams, streams.torch_states(self._device))):
-            _stop("draws random numbers")
 
 
 class _StandIn:
@@ -171,7 +175,8 @@ class _Loss:
         inputs = inputs | scores
         first = _FirstRun(model, trainer.accelerator)
         try:
-            loss = self._compute(_StandIn(trainer, first), first.call_model, inputs, options)
+            with first.watching_draws():
+                loss = self._compute(_StandIn(trainer, first), first.call_model, inputs, options)
             first.check(loss)
         except _CannotRunTwice as reason:
             self._give_up(str(reason))
@@ -184,7 +189,6 @@ class _Loss:
             log = functools.partial(self._log, model, first.outputs, inputs, options, finished)
             self._pending.append(log)
             return loss
-        first.undo_draws()
         if first.outputs:
             model = _Repeating(model, first.outputs)
         return self._compute(trainer, model, inputs, options)

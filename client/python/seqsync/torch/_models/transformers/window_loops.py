@@ -2,17 +2,20 @@
 
 Without FlashAttention, such a module cuts Q, K and V at `cu_seqlens`, calls the attention function
 on each piece, and concatenates the results. The library has copied a few forms of that loop to
-dozens of models, whose other code differs. So only the loop's syntax tree is compared, with that of
-a known model in the installed version, and without the options of the attention function.
+dozens of models, whose other code differs. So only the loop's syntax tree is compared, without the
+usual options of the attention function.
 """
 
 from __future__ import annotations
 
 import ast
 import functools
+import re
+import zlib
 from types import FunctionType
 from typing import NamedTuple, cast
 
+from seqsync.torch._internals import versions
 from seqsync.torch._models.transformers import sources
 
 BOUNDS = "cu_seqlens"
@@ -22,18 +25,20 @@ class Loop(NamedTuple):
     """Describes one form of the loop."""
 
     model: str  # that has it
+    digest: int  # of its tree in the newest tested version
     keeps_weights: bool  # of attention, which the module then returns
 
 
 _LOOPS = (
-    Loop("qwen2_vl", keeps_weights=False),
-    Loop("hunyuan_vl", keeps_weights=False),
-    Loop("cosmos3_edge", keeps_weights=False),
-    Loop("video_llama_3", keeps_weights=True),
-    Loop("lfm3_vl", keeps_weights=True),
-    Loop("radio", keeps_weights=True),
+    Loop("qwen2_vl", 0x0CE188DA, keeps_weights=False),
+    Loop("hunyuan_vl", 0x7E4F855A, keeps_weights=False),
+    Loop("cosmos3_edge", 0x53065DEA, keeps_weights=False),
+    Loop("video_llama_3", 0x9F260F08, keeps_weights=True),
+    Loop("lfm3_vl", 0x2CC1B32A, keeps_weights=True),
+    Loop("radio", 0xF068E0CF, keeps_weights=True),
 )
 _ATTENTION = "attention_interface"
+_OPTIONS = "attention_mask", "dropout", "is_causal", "scaling"
 _FIRST_STATEMENT = f"lengths = {BOUNDS}[1:] - {BOUNDS}[:-1]"
 _FLASH_TESTS = (
     "is_flash_attention_requested(self.config)",
@@ -62,24 +67,28 @@ def loop_of(forward: object) -> Loop | None:
 
 @functools.lru_cache(128)
 def _loop_at(path: str, line: int) -> Loop | None:
-    if text := _loops_in(path).get(line):
+    """An earlier version may have other forms, which its copy of each known model shows."""
+    is_tested = versions.is_between("transformers", "0.0", versions.NEWEST_TESTED["transformers"])
+    if digest := _loops_in(path).get(line):
         for loop in _LOOPS:
-            if text in _loops_in(sources.path_of(loop.model)).values():
+            if digest == loop.digest:
+                return loop
+            if is_tested and digest in _loops_in(sources.path_of(loop.model)).values():
                 return loop
     return None
 
 
 @functools.lru_cache(32)
-def _loops_in(path: str) -> dict[int, str]:
-    """Returns the text of each loop in a file, by its function's first line. It may be empty."""
-    found: dict[int, str] = {}
+def _loops_in(path: str) -> dict[int, int]:
+    """Returns the digest of each loop in a file, or 0, by the first line of its function."""
+    found: dict[int, int] = {}
     for line, _, function in sources.functions_in(path):
         for node in ast.walk(function):
             if isinstance(node, ast.If) and _is_choice_of_loop(node):
                 if _uses_of_windows(node) == _uses_of_windows(function):
-                    found[line] = _without_options(ast.Module(node.orelse, []))
+                    found[line] = _digest(ast.Module(node.orelse, []))
             elif isinstance(node, ast.For | ast.ListComp) and _attention_calls(node):
-                found.setdefault(line, "")
+                found.setdefault(line, 0)
     return found
 
 
@@ -88,8 +97,8 @@ def _attention_calls(tree: ast.AST) -> list[ast.Call]:
     return [call for call in calls if getattr(call.func, "id", None) == _ATTENTION]
 
 
-def _without_options(loop: ast.AST) -> str:
-    """Returns the text of `loop`, without the keyword arguments that are equal in all rounds."""
+def _digest(loop: ast.AST) -> int:
+    """Returns a checksum of `loop`, without the known options that are equal in all rounds."""
     names = (node for node in ast.walk(loop) if isinstance(node, ast.Name))
     varying = {BOUNDS, *(name.id for name in names if isinstance(name.ctx, ast.Store))}
 
@@ -97,8 +106,11 @@ def _without_options(loop: ast.AST) -> str:
         return isinstance(node, ast.Call) or getattr(node, "id", None) in varying
 
     for call in _attention_calls(loop):
-        call.keywords = [x for x in call.keywords if any(map(may_vary, ast.walk(x)))]
-    return ast.dump(loop)
+        call.keywords = [
+            x for x in call.keywords if x.arg not in _OPTIONS or any(map(may_vary, ast.walk(x)))
+        ]
+    # Python 3.13 leaves out empty lists.
+    return zlib.crc32(re.sub(r"\w+=\[\]|, ", "", ast.dump(loop)).encode())
 
 
 def _is_choice_of_loop(node: ast.If) -> bool:

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from torch import Tensor
+import torch
 
 from seqsync import _extensions
 from seqsync.errors import warn
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import operand_log
-from seqsync.torch._sharded.call import running, source_line
+from seqsync.torch._sharded.call import is_bypassed, running, source_line
 from seqsync.torch._sharded.interop import functions
-from seqsync.torch._sharded.operators import each_tensor, replace_tensors, tensors_in
+from seqsync.torch._sharded.operators import each_tensor, tensors_in
 from seqsync.torch._sharded.reporting.observer import RULE_REMEDY
 from seqsync.torch._sharded.tensor import Sharded, Uncomputed, full_tensor, is_split
 
@@ -27,8 +27,17 @@ def install() -> None:
     _extensions.run_on_plain_tensors = _run
 
 
-@compat.uncompiled
+@compat.never_begins_graph
 def _run(
+    name: str, function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any]
+) -> object:
+    if torch.compiler.is_dynamo_compiling():  # Dynamo breaks its graph, unless it has a substitute.
+        return function(*args, **kwargs)
+    return _run_eagerly(name, function, args, kwargs)
+
+
+@compat.uncompiled
+def _run_eagerly(
     name: str, function: Callable[..., object], args: Sequence[Any], kwargs: dict[str, Any]
 ) -> object:
     operands = tensors_in((args, kwargs), [])
@@ -41,9 +50,9 @@ def _run(
     if running.call and any(map(is_split, sharded)):
         place = f"{name} at {source_line()}"
         warn(f"{place} runs on the whole sequence on every rank; {RULE_REMEDY}", key=place)
-    for x in sharded:
-        x.data_ptr()  # makes `x` and its views whole, so that they see what the kernel writes
-    args, kwargs = each_tensor((args, kwargs), full_tensor)
-    result = operand_log.paused(lambda: functions.run_whole(name, function, *args, **kwargs))
-    wrappers: dict[int, Tensor] = {id(full_tensor(x)): x for x in sharded}
-    return replace_tensors(result, wrappers)  # a function that works in place returns its operand
+    # `run_whole` finds writes by checksums. These wait for the GPU, and miss those to an export.
+    if is_bypassed() or name in (_extensions.TRITON, torch.to_dlpack.__name__):
+        for x in sharded:
+            x.data_ptr()  # makes `x` and its views whole, so that they see any write
+        args, kwargs = each_tensor((args, kwargs), full_tensor)
+    return operand_log.paused(lambda: functions.run_whole(name, function, *args, **kwargs))

@@ -15,9 +15,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import logging
 import sys
+import traceback
 from collections.abc import Iterator
+from types import FrameType
 from typing import Any
 
 from seqsync import _packages, _patches
@@ -28,8 +31,6 @@ from seqsync.torch._split import phases
 from seqsync.torch._split.turns.failures import StoppedTurn
 
 _COMPILERS = "torch._dynamo", "torch._functorch", "torch._inductor", "torch.utils.cpp_ext", "triton"
-# These write a file only for their caller.
-_SERIALIZERS = {*sys.stdlib_module_names, "seqsync", "torch", "numpy", "safetensors"}
 
 
 class _Muted:
@@ -82,23 +83,29 @@ def _stop(only_appends: bool, mode: str) -> None:
     if only_appends and "a" not in mode:
         return
     call = phases.of_thread(phases.Phase.FORWARD)
-    if call and call.rewind and not _is_for_a_cache():
+    if call and call.rewind and not _is_for_a_cache(mode):
         call.obstacle = f"{source_line()} writes a file, and would do so in each turn"
         raise StoppedTurn(call.obstacle)
 
 
-def _is_for_a_cache() -> bool:
-    """Returns whether the writer is a compiler, or an installed library inside an operator.
+def _is_for_a_cache(mode: str) -> bool:
+    """Returns whether a compiler writes the file, or the operator of a library creates it.
 
     A cache that this misses costs one call its turns. That call then fills the cache.
     """
-    frame = sys._getframe()
-    while frame.f_back:
-        frame = frame.f_back
+    may_be_kernel = operand_log.active.is_paused and "a" not in mode  # inside an operator
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    callers = itertools.dropwhile(_is_of_seqsync, frames)
+    for frame in itertools.takewhile(lambda x: not _is_of_seqsync(x), callers):
         name = str(frame.f_globals.get("__name__"))
-        if name.startswith(_COMPILERS):
+        if name.startswith(_COMPILERS) and name != "torch._dynamo.eval_frame":  # which only calls
             return True
-        if _packages.package_of(name) not in _SERIALIZERS:
-            break
-    is_in_operator = operand_log.active.is_paused
-    return is_in_operator and _packages.is_installed(frame.f_code.co_filename)
+        if _packages.package_of(name) in sys.stdlib_module_names:
+            continue
+        if not (may_be_kernel and _packages.is_installed(frame.f_code.co_filename)):
+            return False
+    return may_be_kernel
+
+
+def _is_of_seqsync(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith("seqsync.")

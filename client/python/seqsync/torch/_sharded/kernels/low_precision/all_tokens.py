@@ -41,7 +41,7 @@ def why_not_by_maxima(run: Callable[[], object], shape: torch.Size) -> str | Non
 
 class _OnlyMaxima(compat.TorchDispatchMode):
     def __init__(self, shape: torch.Size) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self._shape = shape
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

@@ -37,7 +37,8 @@ def _int8_product(kernel: KernelCall) -> object:
     y = run_local(kernel, split, A=extended)
     if not all_tokens.is_tested("bitsandbytes"):
         _check_outliers(call, getattr(state, "idx", None), extended[-1:])
-    elif y.grad_fn is not None:  # it would keep this copy, which its backward pass never reads
+    # The node would keep this copy, of which only the gradient of the weight could make use.
+    if hasattr(y.grad_fn, "tensors"):
         y.grad_fn.tensors = [None if x is extended else x for x in y.grad_fn.tensors]
     return wrap_results(kernel, split, y[:-1].unflatten(0, local.shape[:-1]))
 
