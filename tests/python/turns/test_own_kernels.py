@@ -11,11 +11,11 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.utils.cpp_extension
-from turns.support import launch as launch
-from turns.support import set_variable
-
 from _split.support import Net, assert_same, compare, error, expecting, run
 from _split.test_offers import compare_all_lengths, splitting, validate
+
+from turns.support import launch as launch
+from turns.support import set_variable
 
 pytestmark = pytest.mark.slow
 WHOLE = r"at .*test_own_kernels.py:\d+ runs on the whole sequence"
