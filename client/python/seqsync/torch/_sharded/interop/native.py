@@ -18,7 +18,6 @@ from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import is_bypassed, running, source_line
 from seqsync.torch._sharded.interop import functions
 from seqsync.torch._sharded.operators import each_tensor, tensors_in
-from seqsync.torch._sharded.reporting.observer import RULE_REMEDY
 from seqsync.torch._sharded.tensor import Sharded, Uncomputed, full_tensor, is_split
 
 
@@ -49,7 +48,11 @@ def _run_eagerly(
 
     if running.call and any(map(is_split, sharded)):
         place = f"{name} at {source_line()}"
-        warn(f"{place} runs on the whole sequence on every rank; {RULE_REMEDY}", key=place)
+        warn(
+            f"{place} runs on the whole sequence on every rank; if it does not mix tokens, give "
+            "the Python function that calls it a rule with seqsync.torch.register_rule",
+            key=place,
+        )
     # `run_whole` finds writes by checksums. These wait for the GPU, and miss those to an export.
     if is_bypassed() or name in (_extensions.TRITON, torch.to_dlpack.__name__):
         for x in sharded:
