@@ -78,14 +78,19 @@ def fork(stack, main, *arguments):
     return child, stack.enter_context(ours)
 
 
-def _take_warnings_of_older_pytorch():
+def _take_warnings_of_other_versions():
     """They come once, and tests that allow no warning are not about them."""
-    from seqsync.torch._internals import private_names
+    from seqsync.integrations import versions
+    from seqsync.torch._internals import compat, private_names
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", SeqsyncWarning)
         private_names.ACTIVATIONS.check()
         private_names.RETAIN_GRAPH.check()
+        for library in filter(versions.is_untested, versions.FRAMEWORKS.keys() & sys.modules):
+            versions.check(library)
+        for library in filter(compat.is_supported, sys.modules.keys() & {"torch", "diffusers"}):
+            compat.check_version(library)
 
 
 def _rank_main(pipe, environment, function, arguments):
@@ -95,7 +100,7 @@ def _rank_main(pipe, environment, function, arguments):
     if dynamo := sys.modules.get("torch._dynamo.eval_frame"):
         dynamo.cached_backends.clear()
         sys.modules["torch._dynamo.utils"].counters.clear()  # tests count their own graphs
-    _take_warnings_of_older_pytorch()
+    _take_warnings_of_other_versions()
     try:
         outcome = True, function(*arguments)
     except BaseException as error:

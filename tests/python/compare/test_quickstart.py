@@ -9,7 +9,7 @@ import pytest
 from tiny_models import tiny
 from transformers import AutoTokenizer
 
-TOP = Path(__file__).parents[2]
+TOP = Path(__file__).parents[3]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 pytestmark = [pytest.mark.slow, pytest.mark.thorough]
