@@ -64,10 +64,10 @@ FOREIGN = {
     "torch._models.compiled_layers": "_z3_leaf",
     "torch._models.wrap": "_gradient_checkpointing_func",
     "torch._split": "_clean_inflight_param_registry _getframe _replace _running_engine_backward",
-    "torch._models.turns.collectives": "_getframe",
+    "torch._models.batch_loop.collectives": "_getframe",
     "torch._models.frameworks": "_is_accelerate_prepared",
     "integrations.collectives": "_getframe",
-    "integrations.turns": "_metrics",
+    "integrations.split": "_metrics",
     "integrations.lightning": "_accelerator_connector",
     "integrations.accelerate": "_is_accelerate_prepared",
     "torch._core.attention": "_replace",
@@ -166,7 +166,7 @@ def import_faults(module, tree):
                 "_patches",
                 "integrations",
             ]
-            if within(module, "integrations.turns"):  # it tells the turns what a framework does
+            if within(module, "integrations.split"):  # it tells the turns what a framework does
                 allowed += ["torch._split", "torch._core.streams", "torch._models.sending.values"]
                 allowed += EVERYWHERE
             if not (target == "torch" or within(target, *allowed)):

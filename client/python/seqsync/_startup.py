@@ -95,8 +95,8 @@ def _in_groups(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Cal
 
 def _in_turns(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Callable[[Any], Any]:
     """Likewise under SEQSYNC_SPLIT, which also watches the frameworks for other scripts."""
-    from seqsync.integrations.turns.session import SplitRun
-    from seqsync.integrations.turns.wrappers import Wrappers
+    from seqsync.integrations.split.session import SplitRun
+    from seqsync.integrations.split.wrappers import Wrappers
 
     session = SplitRun(value, on_use)
 
@@ -105,7 +105,7 @@ def _in_turns(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Call
         session.after_step(optimizer)
 
     def before_use(trainer: Any) -> Callable[[], _patches.Patch]:
-        from seqsync.integrations.turns.trainer import attach
+        from seqsync.integrations.split.trainer import attach
 
         return attach(session, trainer)
 

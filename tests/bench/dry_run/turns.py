@@ -24,7 +24,7 @@ from dry_run.figures import Figures
 from dry_run.ranks import Job, Run
 from seqsync.torch._models.cost import AssumedTransformer
 from seqsync.torch._split.short import planner
-from seqsync.torch._split.turns import operands
+from seqsync.torch._split.state import operands
 
 K = 1024
 GROUP = 8

@@ -24,9 +24,9 @@ LONGEST_INDEX = 400_000  # more than a run has tokens or patches, but less than 
 LATE_IMPORTS = (
     "deepspeed.module_inject.auto_ep_layer",
     "deepspeed.runtime.zero.muon.muon_optimizer",
-    "seqsync.integrations.turns.session",
-    "seqsync.integrations.turns.trainer",
-    "seqsync.integrations.turns.wrappers",
+    "seqsync.integrations.split.session",
+    "seqsync.integrations.split.trainer",
+    "seqsync.integrations.split.wrappers",
     "transformers.models.qwen3.modeling_qwen3",
     "transformers.models.qwen3_vl.modeling_qwen3_vl",
     "transformers.models.qwen2_5_vl.modeling_qwen2_5_vl",

@@ -32,9 +32,9 @@ from _split.short import threshold
 from _split.support import PROBES, WIDTH, Net, compare, count, error, expecting, run
 from _split.test_drawn import seeds_from
 from seqsync.torch._internals import compat
-from seqsync.torch._split.calls import offers
-from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.short.planner import Planner
+from seqsync.torch._split.waiting import offers
 from seqsync.torch._transport.group import Group
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ from turns.support import launch as launch
 from turns.support import set_variable
 
 from _split.support import WIDTH, Job, Net, compare, error
-from seqsync.torch._split.turns import signals
+from seqsync.torch._split.waiting import signals
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 import seqsync.torch
-from seqsync.torch._models.turns import timing
+from seqsync.torch._models.batch_loop import timing
 from turns.support import Denoiser, denoising_loss, flat_state
 from turns.support import launch as launch
 from turns.support import with_deepspeed as with_deepspeed

@@ -5,6 +5,7 @@ from seqsync.torch import backend as backend  # registers "seqsync" with torch.d
 from seqsync.torch._core.context import Context, rank, world_size
 from seqsync.torch._core.step import Step
 from seqsync.torch._elastic.loop import Elastic
+from seqsync.torch._models.batch_loop.loop import turns
 from seqsync.torch._models.caches import shard
 from seqsync.torch._models.data_parallel import (
     data_parallel_rank,
@@ -15,7 +16,6 @@ from seqsync.torch._models.losses import token_log_probs
 from seqsync.torch._models.parallelize import explain, parallelize, unsplit
 from seqsync.torch._models.register import register_rule
 from seqsync.torch._models.split_block import split
-from seqsync.torch._models.turns.loop import turns
 from seqsync.torch._models.verify import verify
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.workload import Speeds

@@ -44,6 +44,10 @@ _MOVED = {
     },
     "_models.turns.in_call.results": {"_UnaskedCache": "_split.outputs.caches.UnaskedCache"},
     "_models.turns.in_call": {},
+    "_models.turns.adapter": {
+        name: f"_models.batch_loop.adapter.{name}" for name in ("TurnAdapter", "PlainRunContext")
+    },
+    "_models.turns": {},
 }
 
 # The methods with which an adapter of commit a3e76d3 has wrapped a model and its modules.

@@ -94,7 +94,7 @@ def update_split(record: RankRecord) -> None:
     """Asks seqsync only if the run has loaded it."""
     if links := sys.modules.get("seqsync.torch._transport.gpu_links"):
         record.links = dict(links.measured)
-    if not (turns := sys.modules.get("seqsync.torch._models.turns.adapter")):
+    if not (turns := sys.modules.get("seqsync.torch._models.batch_loop.adapter")):
         return
     if record.variable:
         # Any part of a split call may round differently, also a frozen one or a teacher's.

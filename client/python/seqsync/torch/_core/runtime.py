@@ -65,7 +65,7 @@ class Runtime:
         self.tile_tokens: int | None = None  # likewise
         self.has_rounded_inputs = False  # whether those of the ranks have differed by rounding
         self.overwrites = Overwrites()  # of such inputs
-        # Only SEQSYNC_SPLIT has it. See _split/calls/restarts.py.
+        # Only SEQSYNC_SPLIT has it. See _split/waiting/restarts.py.
         self.begin_attempt: Callable[[int], Callable[[], str | None]] | None = None
         self.step_count = 0
         self.latest_step: Step | None = None

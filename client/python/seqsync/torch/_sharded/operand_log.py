@@ -2,7 +2,7 @@
 
     x = x * SETTINGS["strength"] + self.table[:length]    # a number, and a plain tensor
 
-Each rank takes these from its own process. `_split/turns/operands.py` compares the
+Each rank takes these from its own process. `_split/state/operands.py` compares the
 ranks' logs. A sharded operand needs no entry, since it follows from earlier ones. A result that
 leaves the sharded tensors gets one, as that of `item()` does, since it may come back as an operand.
 """
@@ -53,7 +53,7 @@ _PASSING = (
     *("seqsync.torch._sharded.tensor", "seqsync.torch._sharded.interop.custom"),
     *("seqsync.torch._sharded.interop.functions", "seqsync.torch._sharded.interop.xformers"),
     *("seqsync.torch._sharded.reporting.observer", "seqsync.torch._sharded.operand_log"),
-    "seqsync.torch._split.turns.new_memory",
+    "seqsync.torch._split.state.new_memory",
 )
 
 

@@ -76,7 +76,7 @@ Release = Callable[[str | None], None]
 
 
 class OfferTerms(NamedTuple):
-    """Describes a call that other ranks need not make. See Note [Offers] in calls/offers.py."""
+    """Describes a call that other ranks need not make. See Note [Offers] in waiting/offers.py."""
 
     is_in_trainer: bool
     is_common: bool  # the user or a trainer says that all ranks make it, and its backward pass

@@ -20,7 +20,7 @@ A mode chooses the objects, and how long the owner's values stay in them:
 
     _split/state/saved.py   all that the model's code can reach, for one pass
     separate/state.py       the attributes of modules and of the objects on them, for one pass
-    turns/buffers.py        the buffers and plain attributes that calls change, for one turn
+    batch_loop/buffers.py   the buffers and plain attributes that calls change, for one turn
 """
 
 from __future__ import annotations

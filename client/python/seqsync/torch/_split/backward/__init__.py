@@ -2,7 +2,6 @@
 
 The files:
 
-    script_backward.py  finds out what the script's backward pass wants of each call
     gradients.py        divides the gradients, and protects them from the script's `zero_grad`
     local_gradients.py  gives a rank its own gradients, if it uses them before their average
     weight_hooks.py     runs the script's hooks on weights once

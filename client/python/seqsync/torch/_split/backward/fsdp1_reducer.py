@@ -20,7 +20,7 @@ from seqsync.torch._split import phases
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call, without_graph_of_script
 from seqsync.torch._split.backward.reducers import Reducer
-from seqsync.torch._split.turns import holding
+from seqsync.torch._split.waiting import holding
 
 _summoned: list[Unit] = []  # by `summon_full_params`, or for a state dict
 

@@ -24,13 +24,13 @@ from seqsync import _patches
 from seqsync._patches import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
+from seqsync.torch._models.batch_loop import wrappers
 from seqsync.torch._models.module_tree import is_trainable
-from seqsync.torch._models.turns import wrappers
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import ddp_group, zero_partition
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
 from seqsync.torch._split.backward.gradients import Outputs, leaves_of, nodes_of, stamps_of
-from seqsync.torch._split.turns import holding
+from seqsync.torch._split.waiting import holding
 
 # These are linear in the gradients, up to rounding. So they do not mind how the turns have spread
 # a group's gradients over its ranks.

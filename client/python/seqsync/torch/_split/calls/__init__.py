@@ -7,12 +7,11 @@ A call passes through these files in order:
     entry.py        tells an outermost call from those inside it
     routes.py       runs it in turns, whole, or as the script's code
     rule.py         says whether it waits for the other ranks, or is offered to them
-    offers.py       finds out whether all ranks make an offered call
-    restarts.py     finds out whether all groups start a forward pass again
-    obstacles.py    says what keeps it from taking turns
     parts.py        lists the modules inside it that may take them instead
+    fitting.py      says whether it is short enough to run whole
     beginning.py    has the ranks agree on the call, and on the order of its turns
-    watched.py      keeps what lasts from one call to the next, and lets the ranks meet
+
+script_backward.py then finds out what the script's backward pass wants of each call.
 
 The others adapt PyTorch to a watched model:
 

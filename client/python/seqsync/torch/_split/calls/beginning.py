@@ -21,20 +21,21 @@ from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split.backward import weight_hooks
-from seqsync.torch._split.calls import obstacles, watched
-from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
+from seqsync.torch._split.calls import fitting
 from seqsync.torch._split.calls.rule import TrainerStep
-from seqsync.torch._split.calls.watched import Meeting, WatchedModel
+from seqsync.torch._split.model import watched
+from seqsync.torch._split.model.failures import Retry
+from seqsync.torch._split.model.watched import Meeting, WatchedModel
 from seqsync.torch._split.phases import CallState, Phase
-from seqsync.torch._split.short import fitting
 from seqsync.torch._split.short.limits import Fit
 from seqsync.torch._split.short.planner import TurnPlan, cost_of_turn
 from seqsync.torch._split.short.tokens import samples_in, sizes_of
 from seqsync.torch._split.state import frozen
 from seqsync.torch._split.state.reach import shown
-from seqsync.torch._split.turns import holding, request, signals
-from seqsync.torch._split.turns.failures import Retry
+from seqsync.torch._split.turns import request
 from seqsync.torch._split.turns.relay import CallInTurns
+from seqsync.torch._split.waiting import holding, obstacles, signals
+from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
 
 
 class _Summary(NamedTuple):

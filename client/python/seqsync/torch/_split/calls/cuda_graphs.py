@@ -12,7 +12,7 @@ import torch
 
 from seqsync import _patches
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.model.watched import WatchedModel
 
 
 @functools.cache

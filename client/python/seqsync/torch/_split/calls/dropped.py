@@ -18,8 +18,8 @@ import weakref
 from seqsync import _patches
 from seqsync.torch._core.consistency import handshakes
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import watched
-from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.model import watched
+from seqsync.torch._split.model.watched import WatchedModel
 
 _COLLECTIONS_MAX = 32  # for each model
 

@@ -15,21 +15,21 @@ from torch import nn
 
 from seqsync.torch._internals import compat
 from seqsync.torch._models import adapter, wrap
-from seqsync.torch._models.turns import wrappers
-from seqsync.torch._models.turns.adapter import process
+from seqsync.torch._models.batch_loop import wrappers
+from seqsync.torch._models.batch_loop.adapter import process
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import reducers
 from seqsync.torch._split.calls import rule
-from seqsync.torch._split.calls.obstacles import CHECKPOINTED, is_lazy
 from seqsync.torch._split.calls.routes import route
-from seqsync.torch._split.calls.watched import MARK, WatchedModel
+from seqsync.torch._split.model.watched import MARK, WatchedModel
 from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.reporting.training import training
-from seqsync.torch._split.turns import holding
+from seqsync.torch._split.waiting import holding
+from seqsync.torch._split.waiting.obstacles import CHECKPOINTED, is_lazy
 
 
 def calling_together(

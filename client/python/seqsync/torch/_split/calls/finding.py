@@ -18,14 +18,15 @@ from seqsync.torch._core.consistency import replicas
 from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.arguments import by_name
+from seqsync.torch._models.batch_loop import wrappers
+from seqsync.torch._models.batch_loop.adapter import process
 from seqsync.torch._models.module_tree import has_stack, is_stack
-from seqsync.torch._models.turns import wrappers
-from seqsync.torch._models.turns.adapter import process
 from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import offers, parts, rule, watching
-from seqsync.torch._split.calls.watched import MARK, VariableState
+from seqsync.torch._split.calls import parts, rule, watching
 from seqsync.torch._split.memory import holders, note
+from seqsync.torch._split.model.watched import MARK, VariableState
+from seqsync.torch._split.waiting import offers
 
 _candidates = WeakIdKeyDictionary()  # the modules that may be watched; it is used as a set
 _runs: list[VariableState] = []  # that of this process, once it has begun to look for models

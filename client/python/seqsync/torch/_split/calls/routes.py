@@ -22,25 +22,26 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models import wrap
 from seqsync.torch._models.agreement import device_of
 from seqsync.torch._models.arguments import by_name
+from seqsync.torch._models.batch_loop import wrappers
 from seqsync.torch._models.module_tree import is_trainable
-from seqsync.torch._models.turns import wrappers
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import obstacles, offers, parts, rule
+from seqsync.torch._split.calls import fitting, parts, rule
 from seqsync.torch._split.calls.beginning import begin
-from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
-from seqsync.torch._split.calls.watched import MARK, WatchedModel
 from seqsync.torch._split.memory import note
+from seqsync.torch._split.model import failures
+from seqsync.torch._split.model.watched import MARK, WatchedModel
 from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import CallState, OfferTerms, Phase
-from seqsync.torch._split.short import fitting, head, tokens
+from seqsync.torch._split.short import head, tokens
 from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.state.large.lending import LargeCache
 from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.state.saved import SavedState
-from seqsync.torch._split.turns import failures, holding, signals
 from seqsync.torch._split.turns.relay import CallInTurns, NeedsAllBatches
+from seqsync.torch._split.waiting import holding, obstacles, offers, signals
+from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
 
 _NEEDS_VARIABLE = (
     "a failed turn cannot be undone with sharded weights or gradients; if all ranks make this "

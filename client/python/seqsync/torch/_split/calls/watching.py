@@ -10,14 +10,23 @@ from torch.nn.parallel import DistributedDataParallel
 
 from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models import adapter, wrap
+from seqsync.torch._models.batch_loop import wrappers
+from seqsync.torch._models.batch_loop.adapter import can_be_called
 from seqsync.torch._models.module_tree import has_stack
-from seqsync.torch._models.turns import wrappers
-from seqsync.torch._models.turns.adapter import can_be_called
-from seqsync.torch._split.backward import reducers, script_backward
+from seqsync.torch._split.backward import reducers
 from seqsync.torch._split.backward.fsdp1_reducer import Fsdp1Reducer
-from seqsync.torch._split.calls import cuda_graphs, dropped, entry, offers, parts, pickling, twins
-from seqsync.torch._split.calls.watched import MARK, VariableState, WatchedModel, models
+from seqsync.torch._split.calls import (
+    cuda_graphs,
+    dropped,
+    entry,
+    parts,
+    pickling,
+    script_backward,
+    twins,
+)
+from seqsync.torch._split.model.watched import MARK, VariableState, WatchedModel, models
 from seqsync.torch._split.turns import flop_counter
+from seqsync.torch._split.waiting import offers
 
 
 def watch(wrapped: nn.Module, run: VariableState, optimizer: Any = None) -> None:

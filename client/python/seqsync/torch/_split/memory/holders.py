@@ -15,7 +15,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.reporting.activations import storage_of
-from seqsync.torch._split.calls import watched
+from seqsync.torch._split.model import watched
 
 # Both are used as sets.
 _modules = WeakIdKeyDictionary()

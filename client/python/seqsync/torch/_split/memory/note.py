@@ -20,14 +20,14 @@ from seqsync import _patches
 from seqsync.torch._core.gpu import allocator
 from seqsync.torch._core.gpu.allocator import Shortage
 from seqsync.torch._core.out_of_memory import is_out_of_memory
+from seqsync.torch._models.batch_loop import error_notes
+from seqsync.torch._models.batch_loop.adapter import process
 from seqsync.torch._models.report import format_size
-from seqsync.torch._models.turns import error_notes
-from seqsync.torch._models.turns.adapter import process
 from seqsync.torch._sharded.interop import checkpoints
 from seqsync.torch._sharded.reporting.observer import RULE_REMEDY
-from seqsync.torch._split.calls import watched
-from seqsync.torch._split.calls.watched import WatchedModel
 from seqsync.torch._split.memory import holders
+from seqsync.torch._split.model import watched
+from seqsync.torch._split.model.watched import WatchedModel
 
 _START = "seqsync: SEQSYNC_SPLIT "
 _LISTED = 6  # holders

@@ -2,7 +2,6 @@
 
     tokens.py     how many tokens a call will have, from the shapes of its inputs
     limits.py     how many fit whole
-    fitting.py    whether this call does
     awaiting.py   how many earlier ones still hold their activations
     planner.py    asks the daemon which calls get a turn
     head.py       keeps a whole call from holding all its logits

@@ -23,10 +23,10 @@ from seqsync import _patches
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.consistency import differences
 from seqsync.torch._internals import compat
-from seqsync.torch._models.turns import collectives
+from seqsync.torch._models.batch_loop import collectives
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split import phases
-from seqsync.torch._split.turns import holding
+from seqsync.torch._split.waiting import holding
 
 # The methods with which scripts keep a weight in its range under `no_grad`.
 _CLAMPS = "clamp_", "clamp_min_", "clamp_max_", "clip_", "copy_", "renorm_"

@@ -6,12 +6,6 @@ Read the first three files first:
     request.py          saves a rank's call, so that its group can compute it
     passes.py           runs the forward and the backward pass of one turn
     whole_passes.py     runs the passes of the short batches beside the turns
-    holding.py          notices that the script needs the other ranks before `backward()`
-    hold_times.py       notices that the script takes long before `backward()`
-    operands.py         checks that all ranks have computed with the same values
-    new_memory.py       keeps memory that is never read from failing that check
-    failures.py         decides who raises if a turn runs out of memory
-    signals.py          postpones signal handlers until all ranks can run them
     other_draws.py      keeps this rank's random streams for its other threads
     writes.py           keeps the model's prints, logs and files from being written in each turn
     threads.py          runs the later turns on a thread of their own

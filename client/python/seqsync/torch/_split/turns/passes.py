@@ -24,19 +24,19 @@ from seqsync.torch._core.gpu.cudnn_plans import Choices
 from seqsync.torch._core.runtime import History
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.batch_loop.adapter import naming_owner
 from seqsync.torch._models.hooks import count_hooks
 from seqsync.torch._models.sending import contents, own_device
 from seqsync.torch._models.sending.packing import Packed, broadcast, pack
 from seqsync.torch._models.sending.snapshot import Edits, View
-from seqsync.torch._models.turns.adapter import naming_owner
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import RunningTurn
 from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._sharded.tensor import full_tensor, is_split
 from seqsync.torch._split.backward import gradients, local_gradients, weight_hooks
 from seqsync.torch._split.backward.gradients import Grads, Outputs
-from seqsync.torch._split.calls.watched import WatchedModel
 from seqsync.torch._split.memory.owner import count_outputs
+from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.outputs.backward_writes import TurnTensors, Writes
 from seqsync.torch._split.outputs.caches import UnaskedCache
 from seqsync.torch._split.outputs.delivery import Deliveries
@@ -45,9 +45,10 @@ from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.tokens import sizes_of
+from seqsync.torch._split.state import new_memory
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers, LateWrite
-from seqsync.torch._split.turns import new_memory, writes
-from seqsync.torch._split.turns.operands import Operands
+from seqsync.torch._split.state.operands import Operands
+from seqsync.torch._split.turns import writes
 from seqsync.torch._split.turns.request import Derivative, Request, containers_in
 from seqsync.torch._split.turns.threads import default_dtype, uncounted
 

@@ -32,17 +32,19 @@ from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Between, EarlyGradients, Grads
 from seqsync.torch._split.backward.parking import ParkedGradients, drop_gradients
-from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
-from seqsync.torch._split.calls.watched import Meeting, WatchedModel
+from seqsync.torch._split.model import failures
+from seqsync.torch._split.model.watched import Meeting, WatchedModel
 from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.backward_writes import ScriptTensors
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.planner import TurnPlan
-from seqsync.torch._split.turns import failures, heap, holding, other_draws, threads
+from seqsync.torch._split.turns import heap, other_draws, threads
 from seqsync.torch._split.turns.passes import ForwardResult, Passes
 from seqsync.torch._split.turns.request import Derivative, Request
 from seqsync.torch._split.turns.whole_passes import WholePasses, late_cache, plan_for_one_rank
+from seqsync.torch._split.waiting import holding
+from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
 
 
 class NeedsAllBatches(Exception):  # noqa: N818

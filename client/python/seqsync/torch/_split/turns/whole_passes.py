@@ -23,7 +23,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._models.sending.packing import Packed
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Grads
-from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.outputs.backward_writes import Writes
 from seqsync.torch._split.outputs.caches import UnaskedCache
 from seqsync.torch._split.phases import CallState, Phase

@@ -25,15 +25,15 @@ from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models.adapter import Adapter
+from seqsync.torch._models.batch_loop.adapter import TurnAdapter, adapters_for
 from seqsync.torch._models.module_tree import is_trainable
-from seqsync.torch._models.turns.adapter import TurnAdapter, adapters_for
 from seqsync.torch._sharded.interop import native
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.local_gradients import LocalGradients, warn_of_mixed_reading
 from seqsync.torch._split.backward.reducers import Reducer
-from seqsync.torch._split.calls import offers, restarts
-from seqsync.torch._split.calls.obstacles import ShownObstacles
+from seqsync.torch._split.model import failures
+from seqsync.torch._split.model.hold_times import HoldTimes
 from seqsync.torch._split.reporting import sending
 from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.short.awaiting import AwaitingCalls
@@ -41,9 +41,10 @@ from seqsync.torch._split.short.limits import Limits
 from seqsync.torch._split.short.planner import Planner, TurnPlan
 from seqsync.torch._split.short.tokens import Sizes
 from seqsync.torch._split.state.large.lending import LargeCache
-from seqsync.torch._split.turns import failures, holding, threads
-from seqsync.torch._split.turns.hold_times import HoldTimes
-from seqsync.torch._split.turns.operands import Arithmetic
+from seqsync.torch._split.state.operands import Arithmetic
+from seqsync.torch._split.turns import threads
+from seqsync.torch._split.waiting import holding, offers, restarts
+from seqsync.torch._split.waiting.obstacles import ShownObstacles
 
 T = TypeVar("T")
 

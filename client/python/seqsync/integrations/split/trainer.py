@@ -19,8 +19,8 @@ import seqsync.torch
 from seqsync import _patches
 from seqsync.integrations import trl, versions, wrap_method
 from seqsync.integrations.generation import Predictions, wrapping_generate
-from seqsync.integrations.turns import late_metrics
-from seqsync.integrations.turns.session import SplitRun
+from seqsync.integrations.split import late_metrics
+from seqsync.integrations.split.session import SplitRun
 from seqsync.torch._split.calls import entry, watching
 from seqsync.torch._split.outputs import logits
 

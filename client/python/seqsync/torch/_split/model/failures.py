@@ -25,9 +25,9 @@ import traceback
 
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._internals import compat
-from seqsync.torch._split.calls.obstacles import Inside, ObstacleError
 from seqsync.torch._split.phases import CallState
 from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
 
 SHORT_OF_MEMORY = "its turn was short of memory"
 _LOST = "WORKER_LOST", "PEER_LOST", "TIMEOUT"

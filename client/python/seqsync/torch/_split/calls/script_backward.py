@@ -19,15 +19,15 @@ from torch.autograd.graph import Node
 from seqsync import _patches
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
-from seqsync.torch._models.turns.adapter import process
+from seqsync.torch._models.batch_loop.adapter import process
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import gradients, weight_hooks
 from seqsync.torch._split.backward.reducers import DdpReducer
-from seqsync.torch._split.calls import watched
-from seqsync.torch._split.calls.watched import WatchedModel
 from seqsync.torch._split.memory import holders, note, owner
-from seqsync.torch._split.turns import holding, signals
+from seqsync.torch._split.model import watched
+from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.turns.relay import CallInTurns, Wish
+from seqsync.torch._split.waiting import holding, signals
 
 
 @functools.cache

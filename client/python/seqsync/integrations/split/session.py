@@ -111,7 +111,7 @@ class SplitRun:
         if self._is_explained or self.is_off():
             return
         self._is_explained = True
-        adapters = sys.modules.get("seqsync.torch._models.turns.adapter")
+        adapters = sys.modules.get("seqsync.torch._models.batch_loop.adapter")
         if not (adapters and adapters.process.has_loop):
             reason = self._why_whole or _NO_MODEL
             warn(f"{VARIABLE}={self._value} has split nothing {when}: {reason}")
@@ -130,7 +130,7 @@ class SplitRun:
 
 def _who_sums() -> str:
     """Returns the end of the first log line, which is empty if no model is trained."""
-    from seqsync.torch._split.calls import watched
+    from seqsync.torch._split.model import watched
 
     trained = [x for x in watched.models() if x.has_trained or x.reducer.must_be_called]
     trained = trained or [x for x in watched.models() if not x.is_found]  # in a first validation

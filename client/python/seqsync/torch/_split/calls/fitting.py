@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import watched
-from seqsync.torch._split.calls.watched import WatchedModel
+from seqsync.torch._split.model import watched
+from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.short.limits import Fit, Limits
 from seqsync.torch._split.short.tokens import PROMPT_TOKENS, Sizes
 

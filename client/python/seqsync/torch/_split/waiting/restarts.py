@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from seqsync import _waits
 from seqsync.torch._internals import compat
-from seqsync.torch._split.calls import offers
+from seqsync.torch._split.waiting import offers
 
 
 def begin_attempt(size: int) -> Callable[[], str | None]:

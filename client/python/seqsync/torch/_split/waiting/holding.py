@@ -18,12 +18,12 @@ import torch
 from seqsync import _patches
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
-from seqsync.torch._models.turns import collectives
+from seqsync.torch._models.batch_loop import collectives
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
 from seqsync.torch._split import phases
+from seqsync.torch._split.model.failures import StoppedTurn
 from seqsync.torch._split.phases import CallState, Phase
-from seqsync.torch._split.turns.failures import StoppedTurn
 
 
 @functools.cache

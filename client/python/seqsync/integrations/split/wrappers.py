@@ -12,7 +12,7 @@ from typing import Any
 from seqsync import _extensions, _patches
 from seqsync.errors import warn
 from seqsync.integrations import versions
-from seqsync.integrations.turns.session import SplitRun
+from seqsync.integrations.split.session import SplitRun
 
 Method = Callable[..., Any]
 
@@ -173,7 +173,7 @@ class Wrappers:
     def lightning_log(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """A module may log inside the `forward` that its `training_step` calls."""
         versions.check(original.__module__.partition(".")[0])
-        holding = sys.modules.get("seqsync.torch._split.turns.holding")
+        holding = sys.modules.get("seqsync.torch._split.waiting.holding")
         if not (holding and holding.rules_out_turns("self.log()", "must run once for each batch")):
             original(*args, **kwargs)
 

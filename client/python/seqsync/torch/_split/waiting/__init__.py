@@ -1,0 +1,10 @@
+"""Keeps a rank from waiting in vain for the others, wherever its script goes its own way.
+
+The files:
+
+    offers.py       finds out whether all ranks make a call that one may make alone
+    restarts.py     finds out whether all groups start a forward pass again
+    holding.py      notices that the script needs the other ranks before `backward()`
+    signals.py      postpones signal handlers until all ranks can run them
+    obstacles.py    says what keeps a call from taking turns
+"""
