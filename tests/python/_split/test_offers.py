@@ -32,7 +32,7 @@ from _split.short import threshold
 from _split.support import PROBES, WIDTH, Net, compare, count, error, expecting, run
 from _split.test_drawn import seeds_from
 from seqsync.torch._internals import compat
-from seqsync.torch._split.model.watched import WatchedModel
+from seqsync.torch._split.model.failures import Failures
 from seqsync.torch._split.short.planner import Planner
 from seqsync.torch._split.waiting import offers
 from seqsync.torch._transport.group import Group
@@ -353,7 +353,7 @@ def test_an_offered_call_keeps_its_effects_and_errors(launch):
 
 def compare_with_a_slow_plan(cases):
     """Rank 0 plans only once rank 1 has reached its next exchange, or has ended the job."""
-    plan, numbers, abort = Planner.plan, Group.numbers, WatchedModel.abort
+    plan, numbers, abort = Planner.plan, Group.numbers, Failures.abort
     plans = 0
 
     def plan_last(*args):
@@ -377,7 +377,7 @@ def compare_with_a_slow_plan(cases):
     with (
         mock.patch.object(Planner, "plan", plan_last),
         mock.patch.object(Group, "numbers", tell_and_exchange),
-        mock.patch.object(WatchedModel, "abort", abort_and_tell),
+        mock.patch.object(Failures, "abort", abort_and_tell),
     ):
         return compare_all_lengths(cases)
 

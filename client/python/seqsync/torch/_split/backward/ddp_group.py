@@ -28,7 +28,7 @@ SCRIPTS_GROUP = "the script's process group"
 
 
 class _RunState(Protocol):
-    """Is the part of `VariableState` in model/watched.py that the sums need."""
+    """Is the part of `VariableState` in model/wrapped.py that the sums need."""
 
     has_started: bool
 

@@ -25,7 +25,8 @@ from seqsync.torch._split.calls import fitting
 from seqsync.torch._split.calls.rule import TrainerStep
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.failures import Retry
-from seqsync.torch._split.model.watched import Meeting, WatchedModel
+from seqsync.torch._split.model.meetings import Meeting
+from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.limits import Fit
 from seqsync.torch._split.short.planner import TurnPlan, cost_of_turn
@@ -79,14 +80,14 @@ def begin(
     signals.deliver()  # those of an earlier call, which has had no backward pass
     model.line = source_line()
     if has_gradients:
-        model.check_no_lost_batch()
-        model.local_gradients.check()
+        model.failures.check_no_lost_batch()
+        model.weights.local_gradients.check()
     state.move_to(Phase.AGREEING)
     if state.offer:
         _begin_offered_call(model)
     else:
         model.begin_call()
-        if not model.have_all_come():
+        if not model.meetings.have_all_come():
             model.warn_of_whole(f"other ranks do not make the call at {model.line}")
             return None
     inputs = by_name(module.forward, args, kwargs)
@@ -99,7 +100,7 @@ def _begin_offered_call(model: WatchedModel) -> None:
     except Error as error:
         if error.code == "CONFIG" or model.adapter:
             raise
-        model.why_no_offers = str(error)
+        model.meetings.why_no_offers = str(error)
         raise ObstacleError(str(error), Inside.NOTHING) from None
     model.runtime.keep_new_weights()  # copying them from rank 0 would need the other groups
 
@@ -111,7 +112,7 @@ def _kind_of(*details: object) -> int:
 
 def _packed_arguments(model: WatchedModel, module: nn.Module, inputs: Inputs) -> Packed:
     """Packs the arguments. If this rank knows an obstacle, it tells the others and raises."""
-    obstacle = model.obstacles.expected(module)
+    obstacle = model.failures.obstacles.expected(module)
     if reason := model.reducer.obstacle(bool(model.runtime.tile_tokens)):
         obstacle = ObstacleError(reason, Inside.NOTHING)
     if model.reducer.communicates and (reason := weight_hooks.obstacle_in_zero(module)):
@@ -121,7 +122,7 @@ def _packed_arguments(model: WatchedModel, module: nn.Module, inputs: Inputs) ->
             return request.pack_arguments(inputs, streams.device_of(model.runtime.device))
         except UnsupportedError as error:
             obstacle = ObstacleError(str(error))
-    model.meet(Meeting.CALL, 0, -obstacle.inside)
+    model.meetings.meet(Meeting.CALL, 0, -obstacle.inside)
     raise ObstacleError(str(obstacle), obstacle.inside)
 
 
@@ -151,22 +152,22 @@ def _agree(
         size = 0
     kept = [type(x).__name__ for x in request.kept_on_rank(arguments)]
     autocast = torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type)
-    limits = None if step and step.generates else model.limits(module, has_gradients)
+    limits = None if step and step.generates else model.short_calls.limits(module, has_gradients)
     fit, cost = Fit(math.inf, False), Cost()
     if limits:
         samples = samples_in(inputs)
-        model.input_sizes = sizes_of(inputs, len(arguments.data))
-        fit = fitting.fit(model, module, model.input_sizes, samples, bool(step))
+        model.short_calls.input_sizes = sizes_of(inputs, len(arguments.data))
+        fit = fitting.fit(model, module, model.short_calls.input_sizes, samples, bool(step))
         cost = cost_of_turn(limits.transformer, fit.tokens, samples, size)
 
-    rows = model.meet(
+    rows = model.meetings.meet(
         Meeting.CALL,
         0,
         size,
         _kind_of(model.name_of(module), kept, autocast),
         *_needs_of_backward(state, model, module),
         has_gradients and not model.communicates and model.reducer.skips_weights(),
-        model.local_gradients.are_mixed,
+        model.weights.local_gradients.are_mixed,
         fit.fits_whole,
         fit.defers_logits,
         *cost,
@@ -177,13 +178,13 @@ def _agree(
     summaries = list(map(_Summary.of, rows))
     if not _are_worth_turns(model, summaries):
         return None
-    retry, model.retry = model.retry, None
+    retry, model.failures.retry = model.failures.retry, None
     plan = retry.plan if retry else _plan(model, module, summaries)
     if not plan.owners:
         runtime.jobs.commit()  # the step of a call without a backward pass would time out
         return plan
 
-    state.rewind = model.rewinder() if model.can_restart() else None
+    state.rewind = model.failures.rewinder() if model.failures.can_restart() else None
     earlier = model.changing.get(module), model.large_caches[module]
     fsdp1_call = model.reducer.fsdp1_call()
     hooks = weight_hooks.on_gradients(module) if model.reducer.communicates else []
@@ -204,9 +205,11 @@ def _needs_of_backward(
     """Returns whether the call needs a replay, and whether this rank needs its own gradients."""
     if not torch.is_grad_enabled():
         return False, False
-    needs_own = model.needs_own_gradients()
+    needs_own = model.weights.needs_own_gradients()
     if not state.offer:
-        return model.expects_wait(), needs_own
+        # The backward pass of a whole call may need all ranks, and gives no notice in time.
+        is_awaited = any(x.short_calls.awaiting and x.communicates for x in watched.models())
+        return model.replays.expects_wait() or is_awaited, needs_own
     # No rank may wait for a backward pass that need not come. Nor need an average follow it.
     is_averaged = model.communicates or (module in model.layers and not model.is_found)
     return True, needs_own or not is_averaged
@@ -218,7 +221,7 @@ def _check_weights(model: WatchedModel, saved: request.Request, are_some_skipped
         used = set(map(id, saved.weights()))
         trained = set(map(id, saved.trainable())) if saved.has_gradients else set()
         for other in (x for x in watched.models() if not x.is_found):
-            if not other.weight_ids().isdisjoint(used if other.gathers else trained):
+            if not other.weights.ids().isdisjoint(used if other.gathers else trained):
                 reason = f"it shares weights with the wrapped {type(other.module).__name__}"
                 raise UnsupportedError(reason)
     if saved.has_gradients and not (model.reducer.must_be_called or model.communicates):
@@ -233,7 +236,7 @@ def _check_threads(model: WatchedModel, saved: request.Request) -> None:
     """Raises if another thread would find other ranks' entries in a container. Collective."""
     if saved.shares_containers or (model.communicates and model.has_several_groups):
         path = saved.state.large.conflict()
-        if any(flag for flag, *_ in model.meet(Meeting.CALL, 0, path is not None)):
+        if any(flag for flag, *_ in model.meetings.meet(Meeting.CALL, 0, path is not None)):
             name = shown(path) if path else "a container on another rank"
             raise ObstacleError(f"both the model and another thread use {name}")
 
@@ -249,11 +252,11 @@ def _in_turns(
     """Chooses between a relay and a replay, and returns the call that is ready to run."""
     saved.runs_whole = model.runtime.group.rank in plan.whole
     for p in saved.trainable():
-        model.add_weight(p)
+        model.weights.add(p)
     is_relayed = saved.has_gradients and not retry and not any(x.expects_wait for x in summaries)
     state.move_to(Phase.RELAY if is_relayed else Phase.REPLAY)
     sums_on_owner = any(x.needs_own_gradients or x.has_skipped_weights for x in summaries)
-    number = retry.number if retry else model.next_number()
+    number = retry.number if retry else model.meetings.next_number()
     return CallInTurns(state, model, saved, plan, number, sums_on_owner)
 
 
@@ -285,8 +288,8 @@ def _plan(model: WatchedModel, module: nn.Module, summaries: Sequence[_Summary])
     if module not in model.changing or (model.gathers and experts.layers_of(module)):
         fits_whole = [all(fits_whole)] * len(summaries)
         costs = [Cost()] * len(summaries) if all(fits_whole) else costs
-    have_turn = model.own_group(model.planner().plan(costs, fits_whole))
-    in_group = model.own_group(summaries)
+    have_turn = model.meetings.own_group(model.short_calls.planner().plan(costs, fits_whole))
+    in_group = model.meetings.own_group(summaries)
     # The longest comes first: it runs while there are no gradients yet, and is never replayed.
     lengths = [(x.cost.flops, x.size) for x in in_group]
     order = sorted(range(len(lengths)), key=lengths.__getitem__, reverse=True)
@@ -295,7 +298,7 @@ def _plan(model: WatchedModel, module: nn.Module, summaries: Sequence[_Summary])
     rank = model.runtime.group.rank
     # A rank that has had its turn may have to go along, with the shortest call.
     if whole and in_group[rank if rank in whole else whole[-1]].defers_logits:
-        heads = model.limits(module, torch.is_grad_enabled()).heads_in(module)
-        heads = heads or model.limits(module, True).heads_in(module)
+        heads = model.short_calls.limits(module, torch.is_grad_enabled()).heads_in(module)
+        heads = heads or model.short_calls.limits(module, True).heads_in(module)
         return TurnPlan(owners, whole, heads, lengths)
     return TurnPlan(owners, whole, (), lengths)

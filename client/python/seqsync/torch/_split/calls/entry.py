@@ -115,7 +115,7 @@ def _run_ddp(model: WatchedModel | None, call: Wrapping) -> Wrapping:
     reducer = model.reducer
     if not (isinstance(reducer, reducers.DdpReducer) and model.is_on()) or reducer.why_never():
         return (yield from call)
-    model.check_no_lost_batch()
+    model.failures.check_no_lost_batch()
     if phases.of_process(Phase.HOLDING):  # DDP's own collectives would come with its lock taken
         holding.release("another call")
     model.script_thread = threading.get_ident()

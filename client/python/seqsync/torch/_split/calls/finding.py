@@ -25,7 +25,8 @@ from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._split import phases
 from seqsync.torch._split.calls import parts, rule, watching
 from seqsync.torch._split.memory import holders, note
-from seqsync.torch._split.model.watched import MARK, VariableState
+from seqsync.torch._split.model.watched import MARK
+from seqsync.torch._split.model.wrapped import VariableState
 from seqsync.torch._split.waiting import offers
 
 _candidates = WeakIdKeyDictionary()  # the modules that may be watched; it is used as a set

@@ -18,7 +18,7 @@ _NEGLIGIBLE = 0.1  # of the activations that a rank holds in a turn of another m
 
 def position_of_call(model: WatchedModel) -> int:
     """Returns the number of the model's calls that await a backward pass. See `Limits`."""
-    return len(model.awaiting) + _awaiting_turns(model)
+    return len(model.short_calls.awaiting) + _awaiting_turns(model)
 
 
 def _awaiting_turns(model: WatchedModel) -> int:
@@ -32,8 +32,8 @@ def fit(
     has_gradients = torch.is_grad_enabled()
     if model.adapter and model.adapter.awaits_verification:
         return Fit(math.inf, False)
-    limits = model.limits(module, has_gradients)
-    training = model.limits(module, True)
+    limits = model.short_calls.limits(module, has_gradients)
+    training = model.short_calls.limits(module, True)
     tokens = (limits if limits.has_turns else training).predict(sizes)
     # FSDP2 and ZeRO cannot begin the passes of an earlier call in the midst of a plain one.
     if has_gradients and model.communicates and _awaiting_turns(model):
@@ -62,6 +62,8 @@ def _can_defer(model: WatchedModel, module: nn.Module, limits: Limits) -> bool:
 
 def _is_negligible(module: nn.Module, limits: Limits, tokens: float) -> bool:
     """Returns True for a call such as that of a text encoder beside a denoiser."""
-    others = (x for model in watched.models() for x in model.training_limits(without=module))
+    others = (
+        x for model in watched.models() for x in model.short_calls.training_limits(without=module)
+    )
     largest = max((x.largest_activations() for x in others if x.trains_beside(limits)), default=0)
     return limits.activations(tokens) <= _NEGLIGIBLE * largest

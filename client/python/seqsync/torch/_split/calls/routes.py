@@ -192,7 +192,7 @@ class _Route:
             if self._inputs.get("use_cache") and not self._step:
                 self._warn_if_long("it asks for a KV cache with use_cache=True")
             return (yield from self._run_whole())
-        can_restart = model.can_restart()
+        can_restart = model.failures.can_restart()
         is_root = self._module is model.module
         is_reentrant = compat.in_backward() or compat.in_custom_function(None)
         is_checkpointed = is_reentrant and is_root and can_restart
@@ -201,7 +201,7 @@ class _Route:
         self._state.offer = OfferTerms(self._step is not None, is_common, is_checkpointed, kind)
         if obstacle := self._obstacle_around():
             return (yield from self._run_as_script(obstacle))
-        reason = model.why_no_offers
+        reason = model.meetings.why_no_offers
         if not (can_restart or is_trainers_own or is_common):
             reason = _NEEDS_VARIABLE
         if is_reentrant and not is_checkpointed:
@@ -217,10 +217,10 @@ class _Route:
         needs_turns = self._step is not None or self._has_gradients or not self._fits_whole()
         if self._step:
             seconds = max(compat.group_timeouts(), default=offers.LONG_WAIT_SECONDS)
-            result = model.offer(self._module, needs_turns, seconds)
+            result = model.meetings.offer(self._module, needs_turns, seconds)
         else:
             seconds = offers.LONG_WAIT_SECONDS if self._seems_to_train() else offers.WAIT_SECONDS
-            result = model.offer(self._module, needs_turns, seconds, source_line())
+            result = model.meetings.offer(self._module, needs_turns, seconds, source_line())
         if result.needs_turns:
             return (yield from self._run_accepted())
         self._whole = note.short_call(self._name)
@@ -229,7 +229,7 @@ class _Route:
             reason = f"other ranks do not make the call at {line}: {result.why_alone}"
             self._warn_if_long(reason)
             self._whole = note.whole_call(self._name, reason, "Make this call on all ranks.")
-        if result.may_be_late and needs_turns and model.can_restart():
+        if result.may_be_late and needs_turns and model.failures.can_restart():
             return (yield from self._run_whole_if_it_fits())
         return (yield from self._run_whole())
 
@@ -258,7 +258,7 @@ class _Route:
             if writes is None or saved.unsaved_writes(self._inputs) != writes:
                 raise
             failures.free_activations(error)
-            if self._model.offer(self._module, True, offers.LONG_WAIT_SECONDS).why_alone:
+            if self._model.meetings.offer(self._module, True, offers.LONG_WAIT_SECONDS).why_alone:
                 raise
         saved.restore()
         restore_streams()
@@ -314,7 +314,7 @@ class _Route:
             self._whole = note.short_call(self._name)
             with head.deferring(plan.heads):
                 result = yield from self._run_whole()
-            model.awaiting.add(result)
+            model.short_calls.awaiting.add(result)
             return result
         return (yield from self._run_as_script(obstacle))
 
@@ -337,12 +337,12 @@ class _Route:
             if cause is None:
                 raise
             obstacle = cause
-        is_lasting = state.is_obstacle_lasting or not model.can_restart()
-        model.obstacles.add(self._module, obstacle, is_lasting)
+        is_lasting = state.is_obstacle_lasting or not model.failures.can_restart()
+        model.failures.obstacles.add(self._module, obstacle, is_lasting)
         raise ObstacleError(str(obstacle), obstacle.inside)
 
     def _begin_again(self, failure: failures.OtherBatchFailed) -> Wrapping:
-        if self._state.offer and self._model.can_restart():
+        if self._state.offer and self._model.failures.can_restart():
             return (yield from self._offer())
         try:
             return (yield from self._run_as_agreed())
@@ -386,9 +386,9 @@ class _Route:
             try:
                 result = yield from self._run_whole()
             except Exception:
-                model.obstacles.forget_failure(self._module)
+                model.failures.obstacles.forget_failure(self._module)
                 raise
-        model.obstacles.note_call(self._module, self._state.obstacle is not None)
+        model.failures.obstacles.note_call(self._module, self._state.obstacle is not None)
         return result
 
     def _watch_inside(self, inside: Inside, reason: str) -> bool:

@@ -30,7 +30,8 @@ from seqsync.torch._sharded.call import running
 from seqsync.torch._split import phases
 from seqsync.torch._split.calls import parts
 from seqsync.torch._split.model import watched
-from seqsync.torch._split.model.watched import VariableState, WatchedModel
+from seqsync.torch._split.model.watched import WatchedModel
+from seqsync.torch._split.model.wrapped import VariableState
 from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.short.tokens import is_longer_than_prompt
 from seqsync.torch._split.state.reach import Reach
@@ -122,7 +123,7 @@ def is_worth_offering(model: WatchedModel | None, module: nn.Module, inputs: Inp
         return inputs.get("past_key_values") is None
     if not has_long_input(inputs) or _has_cache(inputs):
         return False
-    if model and module in (*model.offered, *model.changing, *model.layers):
+    if model and module in (*model.meetings.offered, *model.changing, *model.layers):
         return True
     tensors = tensors_of(inputs).values()
     if any(x.is_meta for x in tensors):

@@ -141,7 +141,9 @@ def _concerns_turns(models: list[WatchedModel]) -> bool:
     """Returns False if no backward pass can reach a watched call now."""
     if phases.of_process(*phases.AWAITING_BACKWARD, *phases.BUSY):
         return True
-    return any(x.reducer.is_due or x.others_are_in_backward or x.hooked for x in models)
+    return any(
+        x.reducer.is_due or x.meetings.others_are_in_backward or x.weights.hooked for x in models
+    )
 
 
 def _postpones_hooks(model: WatchedModel, calls: list[CallInTurns]) -> bool:
@@ -151,20 +153,20 @@ def _postpones_hooks(model: WatchedModel, calls: list[CallInTurns]) -> bool:
         is_due = model.gathers or any(call.sums_on_owner for call in own)
     else:  # another group may have had turns, and the hooks may be those that average
         is_wrapped = model.reducer.must_be_called or model.communicates
-        is_due = bool(model.hooked) and model.has_several_groups and not is_wrapped
+        is_due = bool(model.weights.hooked) and model.has_several_groups and not is_wrapped
     if is_due:
-        model.find_hooks()
-    return is_due and bool(model.hooked)
+        model.weights.find_hooks()
+    return is_due and bool(model.weights.hooked)
 
 
 def _postponing_hooks(models: list[WatchedModel]) -> contextlib.ExitStack:
     stack = contextlib.ExitStack()
-    if unsharded := [each for x in models if not x.gathers for each in x.hooked]:
+    if unsharded := [each for x in models if not x.gathers for each in x.weights.hooked]:
         may_free = not any(x.reducer.must_be_called for x in models)  # DDP keeps its buckets
         stack.enter_context(weight_hooks.postponed(unsharded, may_free))
     for model in models:
         if model.gathers:
-            stack.enter_context(weight_hooks.postponed_in_fsdp(model.hooked))
+            stack.enter_context(weight_hooks.postponed_in_fsdp(model.weights.hooked))
         if isinstance(model.reducer, DdpReducer):
             model.reducer.may_overlap = False
     return stack
@@ -187,7 +189,7 @@ def _is_trained_here(model: WatchedModel, nodes: set[Node], leaves: dict[Node, T
     """Returns False if another thread trains `model`, and this pass does not reach it."""
     if model.script_thread == threading.get_ident() or model.is_in_graph(nodes):
         return True
-    return not model.weight_ids().isdisjoint(map(id, leaves.values()))
+    return not model.weights.ids().isdisjoint(map(id, leaves.values()))
 
 
 def _check(
@@ -201,10 +203,12 @@ def _check(
     for call in calls:
         call.inner_outputs.check(inputs, call.model.line)
     for model in models if wish.accumulates else ():
-        if model.others_are_in_backward and not any(call.model is model for call in calls):
-            model.others_are_in_backward = False
-            error = model.explained(UnsupportedError("this rank has skipped a batch", "INVALID"))
-            model.abort(error)
+        if model.meetings.others_are_in_backward and not any(call.model is model for call in calls):
+            model.meetings.others_are_in_backward = False
+            error = model.meetings.explained(
+                UnsupportedError("this rank has skipped a batch", "INVALID")
+            )
+            model.failures.abort(error)
             raise error
 
 
@@ -225,7 +229,7 @@ def _tell_calls(calls: list[CallInTurns], inputs: Sequence[Any], wish: Wish) -> 
 
 def _named_weights(model: WatchedModel, inputs: Sequence[Any]) -> dict[int, Tensor]:
     named = set(map(id, inputs))
-    return {i: p for i, p in enumerate(model.weights()) if id(p) in named}
+    return {i: p for i, p in enumerate(model.weights.leaves()) if id(p) in named}
 
 
 def _prepare(
@@ -236,11 +240,11 @@ def _prepare(
 ) -> None:
     """Readies the calls and the reducers for a pass that accumulates gradients."""
     for model in models:
-        model.local_gradients.check()
+        model.weights.local_gradients.check()
     for call in calls:
         call.before_backward()
     for model in models:
-        weights = model.weight_ids()
+        weights = model.weights.ids()
         outside = {node: leaf for node, leaf in leaves.items() if id(leaf) in weights}
         if outside and model.communicates:  # all ranks must reduce these in the same pass
             holding.release("a weight of the model in the loss")
@@ -268,12 +272,14 @@ def _finish(calls: list[CallInTurns], models: list[WatchedModel], due: list[Watc
     for model in models:
         own = [call for call in calls if call.model is model]
         if model in due:
-            with weight_hooks.muted(model.hooked):  # DDP's pass gives each weight a zero
+            with weight_hooks.muted(model.weights.hooked):  # DDP's pass gives each weight a zero
                 model.reducer.end()
         if model in due and not model.reducer.is_due:
-            model.local_gradients.end()
+            model.weights.local_gradients.end()
         elif own and model not in due and not model.communicates:
-            model.local_gradients.after_backward(not all(call.sums_on_owner for call in own))
+            model.weights.local_gradients.after_backward(
+                not all(call.sums_on_owner for call in own)
+            )
 
 
 def _before_step(optimizer: Any) -> None:
@@ -281,8 +287,10 @@ def _before_step(optimizer: Any) -> None:
     groups = getattr(optimizer, "param_groups", ())
     for model in watched.models() if not phases.is_busy() else ():
         if model.script_thread == threading.get_ident():
-            model.check_no_lost_batch()
-        model.local_gradients.before_step(id(p) for group in groups for p in group["params"])
+            model.failures.check_no_lost_batch()
+        model.weights.local_gradients.before_step(
+            id(p) for group in groups for p in group["params"]
+        )
 
 
 def _with_found(

@@ -24,7 +24,8 @@ from seqsync.torch._split.calls import (
     script_backward,
     twins,
 )
-from seqsync.torch._split.model.watched import MARK, VariableState, WatchedModel, models
+from seqsync.torch._split.model.watched import MARK, WatchedModel, models
+from seqsync.torch._split.model.wrapped import VariableState
 from seqsync.torch._split.turns import flop_counter
 from seqsync.torch._split.waiting import offers
 

@@ -22,23 +22,78 @@ must agree on the failure with the other ranks, or `LostBatch` ends the run.
 from __future__ import annotations
 
 import traceback
+from collections.abc import Callable
+
+import torch
 
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._internals import compat
+from seqsync.torch._split.model.wrapped import WrappedModel
 from seqsync.torch._split.phases import CallState
 from seqsync.torch._split.short.planner import TurnPlan
-from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
+from seqsync.torch._split.waiting.obstacles import (
+    CannotUndoError,
+    Inside,
+    ObstacleError,
+    ShownObstacles,
+    StoppedTurn,
+)
 
 SHORT_OF_MEMORY = "its turn was short of memory"
 _LOST = "WORKER_LOST", "PEER_LOST", "TIMEOUT"
 
 
-class StoppedTurn(Exception):  # noqa: N818
-    """Stops a turn at an obstacle. The other ranks recognize it by its name."""
+class Failures:
+    """Remembers the failed turns of a model, and ends or replaces their job."""
 
+    def __init__(self, model: WrappedModel) -> None:
+        self._model = model
+        self.obstacles = ShownObstacles()
+        self.graph_version = 0  # it grows when the graphs of all earlier turns become useless
+        self.lost_batch: LostBatch | None = None
+        self.retry: Retry | None = None
 
-class CannotUndoError(UnsupportedError):
-    """Says that a pass has changed something for good, so its call cannot begin again."""
+    def abort(self, error: BaseException, may_restart: bool = False) -> None:
+        """Ends the jobs of all ranks that would otherwise wait for this one."""
+        jobs = self._model.runtime.jobs
+        jobs.abort(error)
+        if jobs.world and self._model.is_in_step and not may_restart:
+            jobs.world.abort(error)
+
+    def can_restart(self) -> bool:
+        """Returns whether a call can begin again after it has stopped in the midst of a turn."""
+        return not (self._model.communicates if torch.is_grad_enabled() else self._model.gathers)
+
+    def rewinder(self) -> Callable[[], None]:
+        """Returns a collective function that replaces a failed job by one in its present state."""
+        history = self._model.runtime.history
+
+        def rewind() -> None:
+            self._model.runtime.revive()
+            self._model.runtime.history = history
+            self.graph_version += 1
+
+        return rewind
+
+    def recover(self, error: BaseException) -> bool:
+        """Opens a new job after a forward pass has run out of memory. Collective.
+
+        It returns False, without communication, if the ranks cannot go on together.
+        """
+        assert self._model.adapter
+        if not self._model.runtime.jobs.current.has_failed_on_all_ranks:
+            return False
+        free_activations(error)
+        self.graph_version += 1
+        self._model.runtime.revive()
+        self._model.adapter.reads.expects_absence = True  # of the owner, at the next call
+        return True
+
+    def check_no_lost_batch(self) -> None:
+        """Raises if the script trains on, although another rank's failure has cost it a batch."""
+        lost, self.lost_batch = self.lost_batch, None
+        if lost:
+            lost.check()
 
 
 def restart(state: CallState, error: Exception) -> ObstacleError | None:
@@ -57,7 +112,7 @@ def restart(state: CallState, error: Exception) -> ObstacleError | None:
     if has_lost_rank or not (state.offer or is_stopped):
         return None
 
-    state.model.abort(error, may_restart=True)
+    state.model.failures.abort(error, may_restart=True)
     free_activations(error)
     rewind()
     cause = None if remote_cause else f"{type(error).__name__}: {error}"

@@ -34,7 +34,6 @@ from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, Swap, V
 from seqsync.torch._models.sending.values import stable_copy
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.tensor import Sharded
-from seqsync.torch._split.model.failures import CannotUndoError
 from seqsync.torch._split.state import other_threads, weight_access
 from seqsync.torch._split.state.large.lending import LargeCache, LargeState
 from seqsync.torch._split.state.reach import (
@@ -44,6 +43,7 @@ from seqsync.torch._split.state.reach import (
     mutables_in,
     shown,
 )
+from seqsync.torch._split.waiting.obstacles import CannotUndoError
 from seqsync.torch._transport.group import Group
 
 _COPIED_ELEMENTS = 1 << 16  # larger tensors are constants, unless the first call changes them

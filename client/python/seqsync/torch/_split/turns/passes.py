@@ -104,7 +104,7 @@ class Passes:
         self.large: Deliveries | None = None  # the outputs of the first forward pass
         self._transfers = LateTransfers(self._group, owner)
         self._graph: Graph | None = None
-        self._graph_version = model.graph_version
+        self._graph_version = model.failures.graph_version
         self._history: History | None = None  # before the first forward pass
         self._kernels: Choices = {}  # for attention, which that pass has made
         self._first: Operands | None = None  # of that pass
@@ -112,44 +112,49 @@ class Passes:
 
     @contextlib.contextmanager
     def _running(self, phase: Phase) -> Iterator[None]:
-        """Surrounds either pass, with the weights as the owner had them at its call."""
-        request = self._request
+        """Surrounds either pass."""
         self._put_weights_in_place()
-        options = (
+        with contextlib.ExitStack() as stack:
+            self._enter_phase(stack, phase)
+            self._prevent_repeated_effects(stack, phase)
+            self._restore_model_of_call(stack, phase)
+            yield
+
+    def _enter_phase(self, stack: contextlib.ExitStack, phase: Phase) -> None:
+        """Tells the patches and the lower layers that this thread runs the owner's turn."""
+        request = self._request
+        turn = RunningTurn(
+            request.module,
+            self._model.line,
             self.is_split,
             request.needs_padding,
             request.is_unknown,
             request.needs_plain_masks,
             request.may_observe_logits,
         )
-        turn = RunningTurn(request.module, self._model.line, *options)
-        with (
-            weight_hooks.muted(self._model.hooked if self.mutes_hooks else ()),
-            self._state.running_pass(phase, turn),
-            self._writing_once(phase),
-            request.trainable_as_at_call(),
-            self._inside_fsdp1(phase),
-            compat.outside_ddp(),
-            patched(self._transfers, "are_possible", True),
-            patched(self._runtime.weights, "unused", request.unused),
-            naming_owner(self._runtime.group, self.owner),
-        ):
-            yield
+        stack.enter_context(self._state.running_pass(phase, turn))
+        stack.enter_context(naming_owner(self._runtime.group, self.owner))
+        stack.enter_context(patched(self._transfers, "are_possible", True))
 
-    def _writing_once(self, phase: Phase) -> contextlib.ExitStack:
-        """Returns a block in which the model prints and writes only what the plain run does."""
+    def _prevent_repeated_effects(self, stack: contextlib.ExitStack, phase: Phase) -> None:
+        """Has the model print, write and run hooks on weights only as often as in the plain run."""
         is_forward = phase is Phase.FORWARD
-        stack = contextlib.ExitStack()
+        if self.mutes_hooks:
+            stack.enter_context(weight_hooks.muted(self._model.weights.hooked))
         if not self.is_own or (is_forward and self._request.has_run):
             stack.enter_context(writes.muted())
         if is_forward and self._state.rewind:
             stack.enter_context(writes.stopping_at_files(not self._request.is_unknown))
         self._request.has_run |= self.is_own
-        return stack
 
-    def _inside_fsdp1(self, phase: Phase) -> contextlib.AbstractContextManager[None]:
-        call = self._request.fsdp1_call
-        return call.running(self, phase is Phase.FORWARD) if call else contextlib.nullcontext()
+    def _restore_model_of_call(self, stack: contextlib.ExitStack, phase: Phase) -> None:
+        """Gives all ranks the same weights and wrappers, whether their call has returned or not."""
+        request = self._request
+        stack.enter_context(request.trainable_as_at_call())
+        stack.enter_context(patched(self._runtime.weights, "unused", request.unused))
+        if request.fsdp1_call:
+            stack.enter_context(request.fsdp1_call.running(self, phase is Phase.FORWARD))
+        stack.enter_context(compat.outside_ddp())
 
     def _put_weights_in_place(self) -> None:
         self._request.frozen.borrow(self.owner)
@@ -167,7 +172,7 @@ class Passes:
         run = surroundings or self._request.surroundings.run
         with weights, self._as_at_first(), self._running(Phase.FORWARD):
             outcome: ForwardResult = run(self._forward)
-        self._graph_version = self._model.graph_version
+        self._graph_version = self._model.failures.graph_version
         return outcome
 
     def _as_at_first(self) -> contextlib.AbstractContextManager[object]:
@@ -327,7 +332,7 @@ class Passes:
             for x, route, grad in zip(*results.differentiable(), derivative.grads, strict=True)
             if grad is not None
         ]
-        weights = self._model.weights()
+        weights = self._model.weights.leaves()
         wanted = [*leaves[: derivative.inputs], *(weights[i] for i in derivative.weights)]
         with torch.autocast(self._request.stream_device.type, enabled=False):
             found = torch.autograd.grad(
@@ -370,7 +375,7 @@ class Passes:
         graph, self._graph = self._graph, None
         if self.large:
             self.large.discard()
-        if graph is None or self._graph_version != self._model.graph_version:
+        if graph is None or self._graph_version != self._model.failures.graph_version:
             return
         runs_backward |= any(flag for (flag,) in self._group.numbers(self._has_hooks()))
         runs_backward &= self._request.has_gradients  # a leaf among the outputs may still need one
@@ -382,7 +387,7 @@ class Passes:
                 graph.watched.preserved(),
                 self._request.state.installed(graph.state),
                 gradients.at_leaves(lambda leaf, grad: None),
-                compat.without_accumulation_hooks(self._model.weights()),
+                compat.without_accumulation_hooks(self._model.weights.leaves()),
             ):
                 graph.outputs.loss(graph.outputs.zeros()).backward()
         if is_checked:
@@ -422,7 +427,7 @@ class Passes:
         The owner's arguments count, except for `is_last`. `only` has the positions of the weights
         that get a gradient, if the script has named them.
         """
-        if self._graph_version != self._model.graph_version:
+        if self._graph_version != self._model.failures.graph_version:
             self._graph = None
             self.check()
         if self._graph is None:
@@ -496,7 +501,7 @@ class Passes:
 
     def reached_weights(self) -> list[Tensor]:
         """Returns the model's weights, without those that the called module cannot reach."""
-        weights = self._model.weights()
+        weights = self._model.weights.leaves()
         if self._request.module not in self._model.layers:
             return weights
         return [p for p in weights if not (p.requires_grad and id(p) in self._request.unused)]
@@ -521,7 +526,7 @@ class Passes:
 
         def divide(leaf: Tensor, grad: Tensor) -> Tensor:
             if id(leaf) not in own:
-                self._model.add_weight(leaf)
+                self._model.weights.add(leaf)
                 self._model.reducer.note_gradient(leaf)
             return grad if is_divided else grad / self._group.size
 
@@ -537,7 +542,7 @@ class Passes:
                 is_last = all(flag for (flag,) in self._group.numbers(reducer.can_end_in(loss)))
             reducer.backward(loss, is_last)
             return
-        weights = self._model.weights()
+        weights = self._model.weights.leaves()
         if call := self._request.fsdp1_call:  # the script's graph selects among the root's weights
             leaves = [*leaves, *call.trainable()]
         torch.autograd.backward(loss, inputs=[*leaves, *(weights[i] for i in only)])

@@ -33,7 +33,8 @@ from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Between, EarlyGradients, Grads
 from seqsync.torch._split.backward.parking import ParkedGradients, drop_gradients
 from seqsync.torch._split.model import failures
-from seqsync.torch._split.model.watched import Meeting, WatchedModel
+from seqsync.torch._split.model.meetings import Meeting
+from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.backward_writes import ScriptTensors
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
@@ -106,7 +107,7 @@ class CallInTurns:
         self._unstarted = self._turns.copy()
         self._due: list[Passes] = []  # for a backward pass, the next one last
         self._outcome: ForwardResult | None = None
-        self._early = EarlyGradients(model.weights)
+        self._early = EarlyGradients(model.weights.leaves)
         self._between = Between.NOTHING
         self._own_streams: list[Any] = []  # the script's, while turns run
         self._input_grads: Grads = []
@@ -145,7 +146,7 @@ class CallInTurns:
         except BaseException as error:
             may_restart = self.state.rewind is not None
             if not self._is_alone:
-                self.model.abort(error, may_restart)
+                self.model.failures.abort(error, may_restart)
             if isinstance(error, OutOfMemoryError) and not (may_restart and self.state.offer):
                 self._note_lost_batch()
             is_between_passes = self.state.phase in (Phase.RELAY, Phase.REPLAY)
@@ -192,7 +193,7 @@ class CallInTurns:
             return value
         self._early.before_return()
         self.model.reducer.before_return()
-        self.model.holds.begin()
+        self.model.replays.holds.begin()
         self.state.move_to(Phase.HOLDING if self._is_relayed else Phase.RETURNED)
         if self._latest.large:
             self._latest.large.interrupt = weakref.WeakMethod(self._fetching)
@@ -267,7 +268,7 @@ class CallInTurns:
             is_first and turn.is_split and not self.model.has_several_groups
         )
         is_timed = turn.is_own and turn.is_split and not self.state.offer
-        with self.model.holds.timing_forward() if is_timed else contextlib.nullcontext():
+        with self.model.replays.holds.timing_forward() if is_timed else contextlib.nullcontext():
             outcome = turn.forward()
         if obstacle := self.state.obstacle:
             self._give_up(obstacle, is_first)
@@ -329,7 +330,7 @@ class CallInTurns:
             try:
                 self._advance()
             except OutOfMemoryError as error:
-                if not self.model.recover(error):
+                if not self.model.failures.recover(error):
                     raise
                 errors[self._due.pop().owner] = error
             is_started = self._is_relayed and not errors
@@ -339,7 +340,7 @@ class CallInTurns:
         if errors and are_in_step and self.model.has_several_groups:
             if self._is_relayed:  # the other groups wait for this one's gradients
                 self._vote(releases=True)
-            self.model.retry = failures.Retry(self.plan, self._number)
+            self.model.failures.retry = failures.Retry(self.plan, self._number)
         return errors
 
     def _raise_on_owners(self, errors: dict[int, OutOfMemoryError]) -> NoReturn:
@@ -348,7 +349,7 @@ class CallInTurns:
         self._outcome = None
         self.state.move_to(Phase.NEW)
         try:
-            if rank in errors and self._request.is_unknown and self.model.can_restart():
+            if rank in errors and self._request.is_unknown and self.model.failures.can_restart():
                 raise ObstacleError(failures.SHORT_OF_MEMORY, Inside.NOTHING)
             if rank in errors:
                 raise errors[rank]
@@ -364,7 +365,7 @@ class CallInTurns:
         owner = group.transport.first_rank + self._latest.owner
         warn(f"the batch of rank {owner} was short of memory, and its whole group loses the step")
         if self.plan.sizes[group.rank] < self.plan.sizes[self._latest.owner]:
-            self.model.lost_batch = failures.LostBatch(owner, self.model.line)
+            self.model.failures.lost_batch = failures.LostBatch(owner, self.model.line)
 
     # Between the call and the backward pass
 
@@ -373,8 +374,8 @@ class CallInTurns:
         try:
             self._latest.settle()
         except Error as error:
-            raise self.model.explained(error) from None
-        answers = self.model.meet(Meeting.HOLDER, self._number, releases, between)
+            raise self.model.meetings.explained(error) from None
+        answers = self.model.meetings.meet(Meeting.HOLDER, self._number, releases, between)
         if any(releases for releases, *_ in answers):
             self.state.move_to(Phase.REPLAY)
             self._finish_forward_passes()
@@ -393,14 +394,14 @@ class CallInTurns:
             try:
                 yield
             except BaseException as error:
-                self.model.abort(error)
+                self.model.failures.abort(error)
                 self.state.move_to(Phase.ENDED)
                 raise
 
     def _release(self, cause: str | None) -> None:
         """Turns a relay into a replay, since this rank's script needs the others."""
         if cause:
-            self.model.note_wait(cause)
+            self.model.replays.note_wait(cause)
         with self._lock:
             if self.state.phase is Phase.HOLDING:
                 with self._resumed():
@@ -419,7 +420,7 @@ class CallInTurns:
             return
         self._between = self._early.before_backward()
         if self._early.line_of_read:
-            self.model.note_early_read(self._early.line_of_read)
+            self.model.replays.note_early_read(self._early.line_of_read)
         elif self._early.has_lost_some(self._between):
             with self._resumed():
                 raise UnsupportedError(
@@ -447,7 +448,7 @@ class CallInTurns:
         if wish.creates_graph:
             return self._accumulate_with_graph(grads, wish)
         if self.state.offer is None:
-            self.model.holds.end()
+            self.model.replays.holds.end()
         elif self.state.offer.kind:
             self.model.trained_anyway.add(self.state.offer.kind)
         if self.state.phase is not Phase.HOLDING and phases.of_process(Phase.HOLDING):
@@ -462,7 +463,7 @@ class CallInTurns:
             else:
                 self._on_worker(self._serve_all, grads, only, not wish.unfinished)
         if not wish.unfinished:
-            self.model.end_step()
+            self.model.replays.end_step()
         self._due = self._turns[::-1]  # for `retain_graph`
         input_grads, self._input_grads = self._input_grads, []
         return input_grads
@@ -478,19 +479,19 @@ class CallInTurns:
         if self._is_relayed:
             self.state.move_to(Phase.REPLAY)
         if self._due:
-            self.model.meet_for_backward(self._number)
+            self.model.meetings.meet_for_backward(self._number)
         while self._due:
             self._serve(grads, only, is_last)
 
     def _serve_if_all_come(self, grads: Grads, only: list[int] | None) -> None:
         """Offers the backward pass, since other ranks may have left the call out of their loss."""
         if not self._is_alone:
-            if why_alone := self.model.offer_backward(self._number, self._line).why_alone:
+            if why_alone := self.model.meetings.offer_backward(self._number, self._line).why_alone:
                 reason: str | None = f"other ranks do not run it: {why_alone}"
             else:
                 reason = self._try_to_serve(grads, only)
             if reason is None:
-                self.model.report_replay(f"a rank might skip the backward pass of {self._line}")
+                self.model.replays.report(f"a rank might skip the backward pass of {self._line}")
                 return
             self._check_repeatable_whole(reason)
             what = f"the backward pass of the call at {self._line}"
@@ -513,7 +514,7 @@ class CallInTurns:
         """Runs all backward passes. If one fails, it undoes them and returns the reason."""
         own_streams = self._own_streams
         weights = self._latest.reached_weights()
-        self.state.rewind = self.model.rewinder()
+        self.state.rewind = self.model.failures.rewinder()
         with ParkedGradients(weights):
             try:
                 while self._due:
@@ -528,7 +529,7 @@ class CallInTurns:
                 self.state.rewind = None
             drop_gradients(weights)
         self._own_streams = own_streams
-        self.model.obstacles.add(self._request.module, obstacle, is_lasting=False)
+        self.model.failures.obstacles.add(self._request.module, obstacle, is_lasting=False)
         return str(obstacle)
 
     def _serve(self, grads: Grads, only: list[int] | None, is_last: bool) -> None:
@@ -560,7 +561,7 @@ class CallInTurns:
         """Serves `backward(create_graph=True)`, which only an offered call can do."""
         weights = wish.weights
         if weights is None:
-            weights = {i: p for i, p in enumerate(self.model.weights()) if p.requires_grad}
+            weights = {i: p for i, p in enumerate(self.model.weights.leaves()) if p.requires_grad}
         wish = wish._replace(weights=weights, found={})
         input_grads = self._differentiate(grads, wish)
         for p in weights.values():
@@ -574,7 +575,9 @@ class CallInTurns:
         if self._is_alone or not self.state.offer.is_common:
             return False
         with self._resumed():
-            result = self.model.offer_backward(self._number, self._line, Meeting.DERIVATIVE)
+            result = self.model.meetings.offer_backward(
+                self._number, self._line, Meeting.DERIVATIVE
+            )
         return result.why_alone is None
 
     def _differentiate(self, grads: Grads, wish: Wish) -> Grads:
@@ -590,7 +593,10 @@ class CallInTurns:
             plan, number = plan_for_one_rank(request), self._number
         else:
             with self._resumed():
-                plan, number = self.plan, self.model.next_number(Meeting.DERIVATIVE, self._number)
+                plan, number = (
+                    self.plan,
+                    self.model.meetings.next_number(Meeting.DERIVATIVE, self._number),
+                )
                 self._on_worker(self._due[-1].drop_graph)
         with phases.new_call(self.model, Phase.AGREEING) as state:
             state.move_to(Phase.REPLAY)

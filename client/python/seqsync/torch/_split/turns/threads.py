@@ -176,11 +176,6 @@ def default_dtype(dtype: torch.dtype) -> Iterator[None]:
         torch.set_default_dtype(present)
 
 
-def has_flop_counter() -> bool:
-    """Returns whether this thread is inside `FlopCounterMode`."""
-    return any(map(compat.counts_flops, compat.active_modes().of_operators))
-
-
 def uncounted() -> contextlib.AbstractContextManager[None]:
     """Returns a block whose operators no `FlopCounterMode` sees."""
     modes = compat.ActiveModes([], compat.active_modes().of_operators)

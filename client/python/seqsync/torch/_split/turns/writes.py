@@ -28,7 +28,7 @@ from seqsync.torch._internals import private_names
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
 from seqsync.torch._split import phases
-from seqsync.torch._split.model.failures import StoppedTurn
+from seqsync.torch._split.waiting.obstacles import StoppedTurn
 
 _COMPILERS = "torch._dynamo", "torch._functorch", "torch._inductor", "torch.utils.cpp_ext", "triton"
 

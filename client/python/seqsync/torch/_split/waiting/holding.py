@@ -22,8 +22,8 @@ from seqsync.torch._models.batch_loop import collectives
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
 from seqsync.torch._split import phases
-from seqsync.torch._split.model.failures import StoppedTurn
 from seqsync.torch._split.phases import CallState, Phase
+from seqsync.torch._split.waiting.obstacles import StoppedTurn
 
 
 @functools.cache
@@ -61,7 +61,7 @@ def _before_step(optimizer: Any) -> None:
 
     def is_due(call: CallState) -> bool:
         stepped = (id(p) for group in optimizer.param_groups for p in group["params"])
-        return call.is_on_script_thread() or not call.model.weight_ids().isdisjoint(stepped)
+        return call.is_on_script_thread() or not call.model.weights.ids().isdisjoint(stepped)
 
     release("an optimizer step", is_due)
 

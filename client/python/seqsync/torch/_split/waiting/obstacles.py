@@ -9,6 +9,8 @@ import math
 import torch
 from torch import nn
 
+from seqsync.errors import UnsupportedError
+
 CHECKPOINTED = "it is checkpointed as a whole; checkpoint its layers"
 NEVER_AVERAGED = (
     "the ranks train different weights, so the script does not seem to average its gradients. "
@@ -37,6 +39,14 @@ class ObstacleError(Exception):
     def __init__(self, reason: str, inside: Inside = Inside.LAYERS) -> None:
         super().__init__(reason)
         self.inside = inside
+
+
+class StoppedTurn(Exception):  # noqa: N818
+    """Stops a turn at an obstacle. The other ranks recognize it by its name."""
+
+
+class CannotUndoError(UnsupportedError):
+    """Says that a pass has changed something for good, so its call cannot begin again."""
 
 
 @dataclasses.dataclass

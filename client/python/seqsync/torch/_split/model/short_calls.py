@@ -1,0 +1,42 @@
+"""Keeps what a model's turns have shown about the calls that need none."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from seqsync.torch._split.model.wrapped import WrappedModel
+from seqsync.torch._split.short.awaiting import AwaitingCalls
+from seqsync.torch._split.short.limits import Limits
+from seqsync.torch._split.short.planner import Planner
+from seqsync.torch._split.short.tokens import Sizes
+
+
+class ShortCalls:
+    """Holds the limits of each called module, and the planner that applies them."""
+
+    def __init__(self, model: WrappedModel) -> None:
+        self._model = model
+        self.input_sizes: Sizes = {}  # of the latest call for which the ranks have met
+        self.awaiting = AwaitingCalls()  # that have run whole
+        self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients
+        self._planners: dict[bool, Planner] = {}  # by `is_in_step`
+
+    def limits(self, module: nn.Module, has_gradients: bool) -> Limits:
+        """Returns what earlier turns of `module` have shown about the calls that fit whole."""
+        key = module, has_gradients
+        if key not in self._limits:
+            self._limits[key] = Limits(module)
+        return self._limits[key]
+
+    def training_limits(self, without: nn.Module) -> list[Limits]:
+        """Returns the limits of the calls with gradients, for all modules other than one."""
+        found = self._limits.items()
+        return [x for (module, trains), x in found if trains and module is not without]
+
+    def planner(self) -> Planner:
+        """Returns the planner for the ranks that meet. It is collective the first time."""
+        if self._model.is_in_step not in self._planners:
+            self._planners[self._model.is_in_step] = Planner(
+                self._model.runtime, self._model.is_in_step
+            )
+        return self._planners[self._model.is_in_step]

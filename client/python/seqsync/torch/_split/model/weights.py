@@ -1,0 +1,66 @@
+"""Knows the weights that a model's turns train, and what the script does with their gradients."""
+
+from __future__ import annotations
+
+import itertools
+
+from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
+
+from seqsync.torch._internals import compat, fsdp1
+from seqsync.torch._split.backward import weight_hooks
+from seqsync.torch._split.backward.local_gradients import LocalGradients
+from seqsync.torch._split.model.wrapped import WrappedModel
+
+
+class TrainedWeights:
+    """Finds the weights anew each time, since FSDP and the script may replace them."""
+
+    def __init__(self, model: WrappedModel) -> None:
+        self._model = model
+        self.hooked: list[weight_hooks.HookedWeight] = []  # as of the latest call
+        self.local_gradients = LocalGradients(self.leaves, model.run.report)
+        self._other_weights = WeakIdKeyDictionary()  # that its turns have trained
+
+    def add(self, leaf: Tensor) -> None:
+        """Notes a tensor that a turn trains, and that may lie outside the model."""
+        if not fsdp1.is_managed(leaf):
+            self._other_weights[leaf] = None
+
+    def leaves(self) -> list[Tensor]:
+        """Returns the tensors in which its gradients accumulate, such as a LoRA's beside it."""
+        sharded = list(compat.fsdp_parameters(self._model.module))
+        gathered = {key for entry in sharded for key in entry.ids}
+        found = itertools.chain(self._model.module.parameters(), list(self._other_weights))
+        others = {id(p): p for p in found if id(p) not in gathered and p.is_leaf}
+        unsharded = itertools.filterfalse(fsdp1.is_managed, others.values())
+        return [*(entry.sharded for entry in sharded), *self._model.reducer.shards(), *unsharded]
+
+    def ids(self) -> set[int]:
+        """Returns the ids of the `leaves`, and of the copies that FSDP gathers of them."""
+        gathered = {
+            key for entry in compat.fsdp_parameters(self._model.module) for key in entry.ids
+        }
+        return gathered.union(map(id, (*self.leaves(), *self._model.reducer.gathered())))
+
+    def find_hooks(self) -> None:
+        """Notes the weights that have hooks of the script. ZeRO takes their gradients away."""
+        if self._model.reducer.communicates:
+            self.hooked = []
+        elif self._model.gathers:
+            shards = (entry.sharded for entry in compat.fsdp_parameters(self._model.module))
+            self.hooked = weight_hooks.find(shards, with_nodes=False)
+        else:
+            self.hooked = weight_hooks.find(self.leaves(), with_nodes=True)
+
+    def needs_own_gradients(self) -> bool:
+        """Returns whether the script may use the next call's gradients before their average."""
+        self.find_hooks()
+        if self.hooked and not self._model.communicates:
+            self.local_gradients.report_cost("a hook on a weight")
+            return True
+        if hook := self._model.reducer.unknown_hook():
+            self.local_gradients.report_cost(f"the communication hook {hook}")
+            return True
+        is_averaged = self._model.communicates or self._model.reducer.will_average()
+        return self.local_gradients.must_be_own and not is_averaged
