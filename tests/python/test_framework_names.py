@@ -66,9 +66,9 @@ def test_a_missing_name_is_an_error(monkeypatch, unchecked):
 
 def test_replacing_a_name_that_does_not_exist_is_an_error():
     with pytest.raises(seqsync.UnsupportedError, match="has no compute_loss, which seqsync must"):
-        _patches.trainer_attribute(types.SimpleNamespace(), "compute_loss", print)
+        _patches.trl_loss.replace(print, of=types.SimpleNamespace())
     with pytest.raises(seqsync.UnsupportedError, match="has no prepare, which seqsync must"):
-        _patches.framework_methods(type("Accelerator", (), {}), {"prepare": print})
+        _patches.prepare.wrap(print, of=type("Accelerator", (), {}))
 
 
 def test_a_newer_version_gets_one_warning(monkeypatch, unchecked):

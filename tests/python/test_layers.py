@@ -17,7 +17,10 @@ SOURCES = {
 SESSION = "_holds _report _run_job _session _launching.launch _launching.progress _waits"
 LAYERS = "torch._plan torch._transport torch._kernels torch._core"
 EVERYWHERE = "torch._internals.compat", "torch._internals.fsdp1", "torch._internals.private_names"
-# What a module may import of the package besides `errors`, `_patches`, `EVERYWHERE` and its own
+BASIC = "errors _extensions _graphs _messages _packages _patches _patching".split()
+# The layers of `_split`, as its docstring lists them. Each imports only earlier ones.
+SPLIT_LAYERS = re.findall(r"^    (\w+)(?:/|\.py) ", SOURCES["torch._split.__init__"], re.M)
+# What a module may import of the package besides `BASIC`, `EVERYWHERE` and its own
 # folder. The first match counts.
 IMPORTS = {
     "torch._internals": "",
@@ -57,9 +60,8 @@ CALLS_C = "torch._transport", "torch._kernels.native"
 FOREIGN = {
     "torch._split.short.limits": "_attn_implementation",
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
-    "_BaseDataLoaderIter _global_forward_pre_hooks _join_config _post_forward "
-    "_TorchCompileInductorWrapper _root_pre_forward "
-    "_engine_run_backward _has_any_global_hook _gradient_checkpointing_func",
+    "_global_forward_pre_hooks _root_pre_forward "
+    "_has_any_global_hook _gradient_checkpointing_func",
     "torch._models.adapter": "_cp_plan",
     "torch._models.compiled_layers": "_z3_leaf",
     "torch._models.wrap": "_gradient_checkpointing_func",
@@ -121,6 +123,10 @@ def folder(module):
     return module.rpartition(".")[0]
 
 
+def split_layer(name):
+    return SPLIT_LAYERS.index(name.split(".")[2])
+
+
 def imports(tree):
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -139,11 +145,7 @@ def import_faults(module, tree):
             yield f"imports {name} by a relative name"
         elif within(name, "torch") and "._" in name and module not in USE_PRIVATE_TORCH:
             yield f"imports the private name {name}"
-        elif (
-            name != target
-            and within(module, "torch")
-            and not within(target, "errors", "_extensions", "_packages", "_patches")
-        ):
+        elif name != target and within(module, "torch") and not within(target, *BASIC):
             layer = next(layer for layer in IMPORTS if within(module, layer))
             own = ".".join(layer.split(".")[:2])
             allowed = [*EVERYWHERE, *IMPORTS[layer].split(), *[own] * (own != "torch")]
@@ -152,20 +154,15 @@ def import_faults(module, tree):
             selects = module == "torch._models.adapter"
             if not (public or within(target, *allowed)):
                 yield f"imports {name}"
+            elif within(target, "torch._split") and split_layer(target) > split_layer(module):
+                yield f"imports {name} of a higher layer"
             elif family and not within(module, family) and not selects:
                 yield f"imports {name} of another family"
             elif folder(target) in SOURCES and PRIVATE.fullmatch(target.rpartition(".")[2]):
                 if folder(folder(target)) != folder(module):
                     yield f"imports the private name {name}"
         elif name != target and within(module, "integrations"):
-            allowed = [
-                "errors",
-                "_extensions",
-                "_option_variables",
-                "_packages",
-                "_patches",
-                "integrations",
-            ]
+            allowed = [*BASIC, "_option_variables", "integrations"]
             if within(module, "integrations.split"):  # it tells the turns what a framework does
                 allowed += ["torch._split", "torch._core.streams", "torch._models.sending.values"]
                 allowed += EVERYWHERE
@@ -296,6 +293,7 @@ def test_the_package_keeps_the_rules():
         ("torch._elastic.loop", "getattr(context, '_job')", "uses _job"),
         ("torch._elastic.loop", "vars(model)['_seqsync']", "_seqsync is used in"),
         ("_c", "def f(x): return x" + " or x" * 21, "over 20 branches"),
+        ("torch._split.state.reach", "from seqsync.torch._split.turns import heap", "higher layer"),
         ("_session", "import seqsync.torch", "imports"),
     ],
 )
@@ -326,6 +324,10 @@ def test_a_circle_of_imports_is_found(line):
     assert "circle" in fault and str(sorted(sources)) in fault
 
 
+def test_only_one_folder_is_called_turns():
+    assert {folder(x) for x in SOURCES if folder(x).endswith(".turns")} == {"torch._split.turns"}
+
+
 def test_no_two_classes_share_a_name():
     """The binding is exempt, since it names the structs of C."""
     sources = (text for module, text in SOURCES.items() if module != "_c")
@@ -333,11 +335,3 @@ def test_no_two_classes_share_a_name():
         name for text in sources for name in re.findall(r"^class ([A-Z]\w*)", text, re.M)
     )
     assert [name for name, count in names.items() if count > 1] == []
-
-
-def test_the_architecture_page_lists_every_patch():
-    page = (Path(__file__).parents[2] / "docs" / "development/architecture.md").read_text()
-    patches = re.findall(r"^def ([a-z]\w+)", SOURCES["_patches"], re.M)
-    patches.remove("patched")  # which the others use
-    section = page.split("### Patches of other libraries")[1].split("\n#")[0]
-    assert patches and [name for name in patches if f"`{name}`" not in section] == []

@@ -11,9 +11,7 @@ from __future__ import annotations
 
 import functools
 import pkgutil
-import sys
 from collections.abc import Callable
-from importlib.machinery import ExtensionFileLoader
 from types import BuiltinFunctionType, ModuleType
 from typing import Any
 
@@ -32,12 +30,10 @@ run_on_plain_tensors: Function | None = None
 
 def install(torch: ModuleType) -> None:
     """Wraps `to_dlpack`, Triton's launches, and each C++ extension that is loaded from now on."""
-    for module in torch, sys.modules["torch.utils.dlpack"]:
-        vars(module)["to_dlpack"] = _wrapped(module.to_dlpack)
-    _patches.framework_methods(ExtensionFileLoader, {"exec_module": _load})
-    _patches.after_import("triton.runtime.jit", _wrap_triton)
-    if hasattr(torch.compiler, "substitute_in_graph"):
-        _patches.framework_methods(torch.compiler, {"substitute_in_graph": _substitute})
+    _patches.to_dlpack.replace(_wrapped(torch.to_dlpack))
+    _patches.extension_loader.wrap(_load)
+    _patches.triton_launches.wrap(_launcher)
+    _patches.graph_substitution.wrap(_substitute)
 
 
 def call(name: str, function: Function, /, *args: Any, **kwargs: Any) -> Any:
@@ -46,12 +42,8 @@ def call(name: str, function: Function, /, *args: Any, **kwargs: Any) -> Any:
     return run_on_plain_tensors(name, function, args, kwargs)
 
 
-def _wrap_triton(jit: ModuleType) -> None:
-    def launcher(original: Function, kernel: object, grid: object) -> Function:
-        return functools.partial(call, TRITON, original(kernel, grid))
-
-    if hasattr(jit, "KernelInterface"):  # a script without a GPU may have a stand-in for Triton
-        _patches.framework_methods(jit.KernelInterface, {"__getitem__": launcher})
+def _launcher(original: Function, kernel: object, grid: object) -> Function:
+    return functools.partial(call, TRITON, original(kernel, grid))
 
 
 def _substitute(substitute: Function, original_fn: Function, **options: Any) -> Any:

@@ -1,19 +1,18 @@
-"""Every change that seqsync makes to Python, PyTorch and other libraries.
+"""Lists every change that seqsync makes to Python, PyTorch and other libraries.
 
-Each function installs one patch, and says why no public interface would do. The replacements come
-from the callers, so this module imports no library until it is patched. The exception is `patched`,
-with which the whole package sets an attribute for a while.
-docs/development/architecture.md lists how long each patch lasts.
+Each has its lifetime, its targets and its reason. `_patching.py` explains the notation. `*` stands
+for any name, and a word such as "hooks" for entries in a table of the library. The replacements
+come from the callers, so this module imports no library until it is patched.
+
+docs/development/architecture.md has this list too, and tests/python/test_patches.py writes it.
 """
 
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
-import importlib.util
+import importlib
 import inspect
-import os
 import signal
 import sys
 import threading
@@ -22,86 +21,78 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import BuiltinMethodType, FrameType, FunctionType, MethodType, ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
-from seqsync.errors import UnsupportedError
+from seqsync._patching import (
+    Function,
+    Patch,
+    TemporaryPatch,
+    around,
+    calling_first,
+    installs,
+    patched,
+)
 
 if TYPE_CHECKING:
-    from importlib.machinery import ModuleSpec
-
     from torch.utils.hooks import RemovableHandle
-
-Function = Callable[..., Any]
-Patch = contextlib.AbstractContextManager[None]  # in force inside its `with` block
 
 INPUT_HOOK = -1  # the keys of registered hooks count up from 0
 _COLLECTIVES = tuple("allgather allreduce alltoall barrier broadcast gather reduce scatter".split())
 
-
-@contextlib.contextmanager
-def patched(target: object, name: str, value: object) -> Iterator[None]:
-    """Sets an attribute of `target` itself for the duration of the block.
-
-    It goes around `__setattr__`, with which a wrapper of a module would pass the value on.
-    """
-    is_own = name in vars(target)
-    original = vars(target).get(name)
-    _set_own(target, name, value)
-    try:
-        yield
-    finally:
-        if is_own:
-            _set_own(target, name, original)
-        elif isinstance(target, type):
-            delattr(target, name)
-        else:
-            del vars(target)[name]
-
-
-def _replaced(target: object, name: str, value: object) -> Patch:
-    """Like `patched`, for a name of a framework. If that has gone, the patch would do nothing."""
-    _check_exists(target, name)
-    return patched(target, name, value)
-
-
-def _check_exists(target: object, name: str) -> None:
-    if not hasattr(target, name):
-        kind = target if isinstance(target, type) else type(target)
-        raise UnsupportedError(
-            f"{kind.__module__}.{kind.__name__} has no {name}, which seqsync must replace; upgrade "
-            "seqsync, or install an earlier version of that library"
-        )
-
-
-def _set_own(target: object, name: str, value: object) -> None:
-    if isinstance(target, type):  # whose `vars` are read-only
-        setattr(target, name, value)
-    else:
-        vars(target)[name] = value
-
-
-def _around(original: Function, wrapper: Function) -> Function:
-    """Returns a function that calls `wrapper` with `original` and the arguments."""
-
-    @functools.wraps(original)
-    def function(*args: Any, **kwargs: Any) -> Any:
-        return wrapper(original, *args, **kwargs)
-
-    return function
-
-
-def _after(notice: Callable[[], None], original: Function) -> Function:
-    """Returns a function that calls `notice`, and then `original`."""
-
-    @functools.wraps(original)
-    def function(*args: Any, **kwargs: Any) -> Any:
-        notice()
-        return original(*args, **kwargs)
-
-    return function
+# The lifetimes
+_START = "from Python's start, under the variable"
+_ALWAYS = "from Python's start under the variable, or else from the first job on"
+_TRAINING = "from the script's first optimizer or wrapper on"
+_MODEL = "from the first model that needs it on"
+_FIRST_CALL = "from the first split call on"
+_FIRST_TURN = "from the first turn on"
+_THREADS = "from the first turn beside another thread on"
+_COMPILED = "once the script compiles or uses tiles; two methods from the first split call on"
+_TRAINER = "from a trainer's first use on, or during its steps"
+_GROUPS = "once a trainer or an accelerator is parallelized"
+_CALL = "during a split call"
+_TURNS = "during a call in turns"
+_SEPARATE = 'during `verify`, or a call with `"separate"`'
+_COMPARE = "under `seqsync-compare`"
 
 
 # Python
 
+extension_loader = Patch(
+    _START,
+    "importlib.machinery:ExtensionFileLoader.exec_module",
+    "Wraps the functions of each C++ extension that take tensors, since they need their memory.",
+)
+handed_work = Patch(
+    _FIRST_TURN,
+    "threading:Thread.start concurrent.futures.thread:ThreadPoolExecutor.submit",
+    "Counts work that a pass gives to a thread as a part of it. Threads inherit no state.",
+)
+log_records = Patch(
+    _TURNS,
+    "logging:Logger.handle",
+    "Drops the records of a repeated pass. A filter would serve only one logger.",
+)
+file_writes = Patch(
+    _TURNS,
+    "builtins:open io:open torch.serialization:_open_zipfile_writer? "
+    "safetensors.torch:serialize_file?",
+    "Stops a pass before it writes a file. An audit hook could never be removed, and would slow "
+    "down every `id()` of the process.",
+)
 
+
+@installs(_TURNS, "sys:stdout")
+def standard_output(stream: Any) -> None:
+    """Drops what a repeated pass prints."""
+    sys.stdout = stream
+
+
+@installs(_TURNS, "signal:handlers")
+def postponed_handler(number: int, handler: Function) -> None:
+    """Postpones a signal handler of the script until all ranks can run it."""
+    signal.signal(number, handler)
+
+
+@installs(_ALWAYS, "sys:excepthook")
 def excepthook(report: Callable[[BaseException], None]) -> None:
     """Passes an uncaught exception to `report`, so that the other ranks learn of its cause."""
     previous = sys.excepthook
@@ -115,6 +106,7 @@ def excepthook(report: Callable[[BaseException], None]) -> None:
     sys.excepthook = hook
 
 
+@installs("during an elastic loop", "signal:handlers")
 @contextlib.contextmanager
 def signal_handler(number: int, notice: Callable[[], None]) -> Iterator[None]:
     """Calls `notice` before the script's handler, which may hide the signal by exiting with 0."""
@@ -137,63 +129,13 @@ def signal_handler(number: int, notice: Callable[[], None]) -> Iterator[None]:
                 signal.signal(number, original)
 
 
-def log_records(handle: Function) -> Patch:
-    """Sends each record through `handle`, since a filter would serve only one logger."""
-    import logging
-
-    return patched(logging.Logger, "handle", _around(logging.Logger.handle, handle))
-
-
-@contextlib.contextmanager
-def file_writes(notice: Callable[[str], None]) -> Iterator[None]:
-    """Calls `notice(mode)` before Python, `torch.save` or safetensors opens a file for writing.
-
-    An audit hook could never be removed, and would slow down every `id()` of the process.
-    """
-
-    def open_file(original: Function, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        if not isinstance(file, int) and file != os.devnull and set(mode) & set("wax+"):
-            notice(mode)
-        return original(file, mode, *args, **kwargs)
-
-    writers = {"torch.serialization": "_open_zipfile_writer", "safetensors.torch": "serialize_file"}
-    with contextlib.ExitStack() as stack:
-        for module in sys.modules["builtins"], sys.modules["io"]:
-            stack.enter_context(patched(module, "open", _around(module.open, open_file)))
-        for home, name in writers.items():
-            if write := getattr(sys.modules.get(home), name, None):
-                noticed = _after(functools.partial(notice, "w"), write)
-                stack.enter_context(patched(sys.modules[home], name, noticed))
-        yield
-
-
-def handed_work(adapt: Callable[[Function], Function]) -> None:
-    """Has each new thread and each task of a thread pool run `adapt(function)`.
-
-    Neither inherits any state from the thread that has started it.
-    """
-    from concurrent.futures import ThreadPoolExecutor
-
-    def start(original: Function, thread: threading.Thread) -> None:
-        run = thread.run
-        if (adapted := adapt(run)) is not run:
-            vars(thread)["run"] = adapted
-        original(thread)
-
-    def submit(
-        original: Function, pool: object, task: Function, /, *args: Any, **kwargs: Any
-    ) -> Any:
-        return original(pool, adapt(task), *args, **kwargs)
-
-    framework_methods(threading.Thread, {"start": start})
-    framework_methods(ThreadPoolExecutor, {"submit": submit})
-
-
+@installs(_THREADS, "random:__class__ numpy.random:__class__")
 def module_functions(
     module: ModuleType, names: Iterable[str], look_up: Function, uncompiled: Function
 ) -> None:
-    """Has `module.name` give `look_up(name, function)`, which may differ between threads.
+    """Lets other threads draw from this rank's own streams during a turn.
 
+    For that, `module.name` gives `look_up(name, function)`, which may differ between threads.
     The functions themselves stay, since Dynamo and Numba know them by their identity.
     """
 
@@ -210,49 +152,179 @@ def module_functions(
     module.__class__ = type("module", (type(module),), members)
 
 
-def after_import(name: str, patch: Callable[[ModuleType], None]) -> None:
-    """Calls `patch` once the module `name` is imported. Importing it now would take seconds."""
-    if name in sys.modules:
-        patch(sys.modules[name])
+# The frameworks that show the script's models
+
+new_ddp = Patch(
+    _START,
+    "torch.nn.parallel:DistributedDataParallel.__init__ DistributedDataParallel.__setstate__",
+    "Finds a model in DDP, and notices a copy of that wrapper.",
+)
+replicate = Patch(
+    _START,
+    "torch.distributed._composable.replicate:_ReplicateState.record_init_args",
+    "Finds a model that the script passes to `replicate`.",
+)
+fully_shard = Patch(
+    _START,
+    "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState.init "
+    "torch.distributed._composable.fsdp._fsdp_state:FSDPState.init",
+    "Finds a model in FSDP2, whose module has moved in PyTorch 2.6.",
+)
+new_fsdp1 = Patch(
+    _START, "torch.distributed.fsdp:FullyShardedDataParallel.__init__", "Finds a model in FSDP1."
+)
+new_optimizer = Patch(
+    _START, "torch.optim:Optimizer.__init__", "Finds a model that is in no wrapper."
+)
+new_engine = Patch(
+    _START, "deepspeed.runtime.engine:DeepSpeedEngine.__init__", "Finds a model in DeepSpeed."
+)
+boost = Patch(_START, "colossalai.booster.booster:Booster.boost", "Finds a model in ColossalAI.")
+prepare = Patch(
+    _START,
+    "accelerate.accelerator:Accelerator.prepare Accelerator.prepare_model",
+    "Finds a model once accelerate has wrapped it.",
+)
+fabric_setup = Patch(
+    _START,
+    "lightning.fabric.fabric:Fabric.setup Fabric.setup_module lightning_fabric.fabric:Fabric.setup "
+    "Fabric.setup_module",
+    "Finds a model once Fabric has wrapped it.",
+)
+
+
+# PyTorch's modules
+
+module_methods = Patch(
+    _MODEL,
+    "torch.nn:Module().forward Module()._call_impl Module().generate",
+    "Wraps the calls of the model's own modules. Some further methods are replaced during a call.",
+)
+freezing = Patch(
+    _TRAINING, "torch.nn:Module.eval Module.requires_grad_", "Finds a teacher that is built late."
+)
+module_pickling = Patch(
+    _MODEL,
+    "torch.nn:Module.__reduce_ex__ Parameter.__reduce_ex__",
+    "Leaves seqsync out of pickles and copies. Many classes have their own `__getstate__`.",
+)
+module_assignments = Patch(
+    _THREADS, "torch.nn:Module.__setattr__", "Keeps what another thread assigns during a pass."
+)
+attention_modules = Patch(
+    _CALL,
+    "torch.nn:Module().forward",
+    "Gives a subclass of `MultiheadAttention` or an encoder the fast path of its base class.",
+)
+module_tracker = Patch(
+    _MODEL,
+    "torch.utils.module_tracker:ModuleTracker._fw_pre_hook ModuleTracker._fw_post_hook",
+    "Passes shards to the hooks of `FlopCounterMode`, which know no sharded tensor.",
+)
+memory_release = Patch(
+    _MODEL,
+    "torch.cuda:empty_cache accelerate.accelerator:Accelerator.free_memory",
+    "Frees a model that the script has dropped, and that reference cycles keep alive.",
+)
+
+
+@installs(_CALL, "torch.nn:Module.hooks")
+def global_module_hook(kind: str, hook: Function) -> RemovableHandle:
+    """Adds a hook to every module, since a model may call modules that it does not contain.
+
+    `kind` is "forward_pre", "forward" or "full_backward_pre".
+    """
+    register = getattr(sys.modules["torch.nn.modules.module"], f"register_module_{kind}_hook")
+    handle: RemovableHandle = register(hook)
+    return handle
+
+
+@installs(_START, "torch.nn:Module.__setstate__ Module.hooks")
+def new_modules(notice: Callable[[Any], None]) -> None:
+    """Finds models among the modules that get a submodule, or that are copied or unpickled.
+
+    PyTorch has a hook only for the first of these.
+    """
+    torch = sys.modules["torch"]
+
+    def on_submodule(module: object, *_: object) -> None:
+        if not torch.compiler.is_dynamo_compiling():  # a slice of a `ModuleList` is a new module
+            notice(module)
+
+    def set_state(original: Function, module: object, state: object) -> None:
+        original(module, state)
+        on_submodule(module)
+
+    torch.nn.modules.module.register_module_module_registration_hook(on_submodule)
+    torch.nn.Module.__setstate__ = around(torch.nn.Module.__setstate__, set_state)
+
+
+@installs(_TRAINING, "*:*._call_impl")
+def module_calls(kind: type, call: Function) -> None:
+    """Sees the first long call of a model in no wrapper, unless its class has its own method.
+
+    A hook could not take the call over, and would be copied and pickled with its module.
+    """
+    name = "_call_impl"
+    if getattr(kind, name) is getattr(sys.modules["torch.nn"].Module, name):
+        setattr(kind, name, call)
+
+
+@installs(_CALL, "torch.nn:Module.hooks")
+def input_hook(hook: Function | None) -> None:
+    """Begins the split at the input of a layer, with a pre-hook that always has the same key.
+
+    torch.compile guards the key, and a registration would give it a new one in each call.
+    """
+    hooks = sys.modules["torch.nn.modules.module"]._global_forward_pre_hooks
+    if hook is None:
+        hooks.pop(INPUT_HOOK, None)
     else:
-        sys.meta_path.insert(0, _PatchingFinder(name, patch))
+        hooks[INPUT_HOOK] = hook
 
 
-class _PatchingFinder:
-    """Stays installed, since a program may look a module up without importing it."""
+@installs(_FIRST_CALL, "torch.nn.modules.module:_has_any_global_hook?")
+def global_hook_warning(has_other_hooks: Callable[[], bool]) -> None:
+    """Keeps a compiled module from warning of `input_hook`, which the script cannot remove."""
+    names = vars(sys.modules["torch.nn.modules.module"])
+    has_any = names.get("_has_any_global_hook")
+    if has_any is None:
+        return
 
-    def __init__(self, name: str, patch: Callable[[ModuleType], None]) -> None:
-        self._name = name
-        self._patch = patch
-        self._is_searching = False  # Python holds its import lock during `find_spec`.
+    def has_hooks_of_script() -> object:
+        return has_other_hooks() if INPUT_HOOK in names["_global_forward_pre_hooks"] else has_any()
 
-    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        if name != self._name or self._is_searching:
-            return None
-        with patched(self, "_is_searching", True):
-            spec = importlib.util.find_spec(name)
-        if spec is None or spec.loader is None:
-            return spec
-        loader: Any = spec.loader
-        execute = loader.exec_module
-
-        def execute_and_patch(module: ModuleType) -> None:
-            execute(module)
-            if module.__name__ == name:  # a loader may serve many modules
-                self._patch(module)
-
-        loader.exec_module = execute_and_patch
-        return spec
+    names["_has_any_global_hook"] = has_hooks_of_script
 
 
-# PyTorch
+# Tensors and autograd
+
+function_apply = Patch(
+    _FIRST_CALL,
+    "torch.autograd:Function.apply",
+    "Follows a split call into custom functions, which skip `__torch_function__`.",
+)
+script_backward = Patch(
+    _MODEL,
+    "torch.autograd:_engine_run_backward",
+    "Finds out what the script's backward pass wants of each call.",
+)
+autograd_engine = Patch(
+    _TURNS,
+    "torch.autograd:_engine_run_backward",
+    "Divides the gradients of a turn, also if an optimizer's wrapper begins the backward pass.",
+)
+autograd_backward = Patch(
+    _SEPARATE,
+    "torch.autograd:backward",
+    "Finds the trained tensors, since no hook announces a reentrant checkpoint's pass.",
+)
+to_dlpack = Patch(
+    _START, "torch:to_dlpack torch.utils.dlpack:to_dlpack", "Loads a lazy tensor for export."
+)
 
 
-def function_apply(apply: Function) -> None:
-    """Replaces `Function.apply`, since custom autograd functions skip `__torch_function__`."""
-    sys.modules["torch.autograd"].Function.apply = classmethod(apply)
-
-
+@installs(_FIRST_CALL, "*:aliases")
 def apply_aliases(has_rule: Callable[[Any], object]) -> None:
     """Renews globals such as `swiglu = SwiGLU.apply`, which go around `function_apply`."""
     for module in list(sys.modules.values()):
@@ -263,6 +335,7 @@ def apply_aliases(has_rule: Callable[[Any], object]) -> None:
                 setattr(module, name, value.__self__.apply)
 
 
+@installs(_FIRST_CALL, "torch.nn:Module()._gradient_checkpointing_func")
 def checkpoint_aliases(modules: Iterable[object]) -> None:
     """Renews such an alias where transformers and diffusers keep a module's checkpoint function.
 
@@ -287,6 +360,11 @@ def _is_apply(value: Any) -> bool:
     return issubclass(type(value.__self__), function_meta) and value.__name__ == "apply"
 
 
+@installs(
+    _FIRST_CALL,
+    "torch.utils.checkpoint:_checkpoint_hook _CheckpointFrame.__init__ "
+    "_CheckpointFrame.save_inputs? _NoopSaveInputs.apply?",
+)
 def checkpoint_frames(wrap: Function, raw_apply: Callable[[type], Function]) -> None:
     """Lets the recomputation of a non-reentrant checkpoint run as a part of its split call.
 
@@ -337,11 +415,12 @@ def checkpoint_frames(wrap: Function, raw_apply: Callable[[type], Function]) -> 
         checkpoint._NoopSaveInputs.apply = staticmethod(save_in_function)
 
 
+@installs(_CALL, "torch:Tensor.data Tensor.register_hook Tensor.retain_grad")
 @contextlib.contextmanager
 def tensor_methods(
     data: property, register_hook: Function, retain_grad: Function
 ) -> Iterator[None]:
-    """Replaces these attributes of `Tensor`, since plain tensors skip `__torch_function__`."""
+    """Sees hooks on plain tensors and assignments to them, which skip `__torch_function__`."""
     tensor_class = sys.modules["torch"].Tensor
     if vars(tensor_class).get("data") is data:  # an outer call has replaced them
         yield
@@ -354,6 +433,7 @@ def tensor_methods(
         yield
 
 
+@installs("from the first lazy output on, or in builds without CUDA", "torch:Tensor.data")
 def data_assignment(adapt: Callable[[Any, Any], Any], uncompiled: Function) -> None:
     """Has `x.data = y` assign `adapt(x, y)`, since it skips `__torch_function__` of `y`."""
     tensor_class = sys.modules["torch"].Tensor
@@ -368,11 +448,13 @@ def data_assignment(adapt: Callable[[Any, Any], Any], uncompiled: Function) -> N
     tensor_class.data = property(uncompiled(data), uncompiled(assign))
 
 
+@installs(_FIRST_TURN, "*:*.data *.grad")
 def weight_attribute(
     kind: type, name: str, notice: Callable[[Any, Any, bool], None], uncompiled: Function
 ) -> None:
-    """Calls `notice(p, value, is_assigned)` at each use of a weight's `.data` or `.grad`.
+    """Notices that the script uses `.data` or `.grad` of a weight that a later turn needs.
 
+    It calls `notice(p, value, is_assigned)`.
     PyTorch counts no write through the former, and has no hook for either. `uncompiled` keeps
     Dynamo out, which would compile the getter into a use of the same attribute.
     """
@@ -398,10 +480,11 @@ def weight_attribute(
     )
 
 
+@installs(_FIRST_TURN, "torch.nn:Parameter.*_")
 def weight_methods(
     names: Iterable[str], notice: Callable[[Any], None], uncompiled: Function
 ) -> None:
-    """Calls `notice(p)` before these methods of `nn.Parameter`, since no hook precedes a write."""
+    """Notices that the script clamps or overwrites a weight, since no hook precedes a write."""
 
     def write(original: Function, p: object, *args: Any, **kwargs: Any) -> Any:
         notice(p)
@@ -409,149 +492,39 @@ def weight_methods(
 
     kind = sys.modules["torch.nn"].Parameter
     for name in names:
-        setattr(kind, name, uncompiled(_around(getattr(kind, name), write)))
+        setattr(kind, name, uncompiled(around(getattr(kind, name), write)))
 
 
-def autograd_backward(backward: Function) -> Patch:
-    """Replaces `torch.autograd.backward`, since no hook announces a reentrant checkpoint's pass."""
-    return patched(sys.modules["torch.autograd"], "backward", backward)
-
-
-def graph_capture(methods: Iterable[tuple[object, str, Function]]) -> None:
-    """Replaces methods of torch.compile, which cannot trace a sharded tensor."""
-    for owner, name, method in methods:
-        setattr(owner, name, method)
-
-
-def original_function(namespace: object, name: str, original: Function) -> Patch:
+@installs(_CALL, "torch:functions")
+def original_function(namespace: object, name: str, original: Function) -> TemporaryPatch:
     """Undoes a script's patch while its operator runs, since a rule may call it by its name."""
     return patched(namespace, name, original)
 
 
-def global_module_hook(kind: str, hook: Function) -> RemovableHandle:
-    """Adds a hook to every module, since a model may call modules that it does not contain.
-
-    `kind` is "forward_pre", "forward" or "full_backward_pre".
-    """
-    register = getattr(sys.modules["torch.nn.modules.module"], f"register_module_{kind}_hook")
-    handle: RemovableHandle = register(hook)
-    return handle
-
-
-def new_modules(notice: Callable[[Any], None]) -> None:
-    """Calls `notice` with each module that gets a submodule, or that is copied or unpickled.
-
-    PyTorch has a hook only for the first of these.
-    """
-    torch = sys.modules["torch"]
-
-    def on_submodule(module: object, *_: object) -> None:
-        if not torch.compiler.is_dynamo_compiling():  # a slice of a `ModuleList` is a new module
-            notice(module)
-
-    def set_state(original: Function, module: object, state: object) -> None:
-        original(module, state)
-        on_submodule(module)
-
-    torch.nn.modules.module.register_module_module_registration_hook(on_submodule)
-    framework_methods(torch.nn.Module, {"__setstate__": set_state})
-
-
-def module_calls(kind: type, call: Function) -> None:
-    """Has the modules of one class run `call` at each call, unless the class has its own method.
-
-    A hook could not take the call over, and would be copied and pickled with its module.
-    """
-    name = "_call_impl"
-    if getattr(kind, name) is getattr(sys.modules["torch.nn"].Module, name):
-        setattr(kind, name, call)
-
-
-def module_pickling(reduce_module: Function, reduce_weight: Function) -> None:
-    """Wraps `__reduce_ex__` of modules and weights. Many classes have their own `__getstate__`."""
-    nn = sys.modules["torch.nn"]
-    framework_methods(nn.Module, {"__reduce_ex__": reduce_module})
-    framework_methods(nn.Parameter, {"__reduce_ex__": reduce_weight})
-
-
-def memory_release(collect: Callable[[], None]) -> None:
-    """Calls `collect` before `empty_cache`, and after accelerate has let go of its models."""
-
-    def free_memory(original: Function, *args: Any) -> Any:
-        result = original(*args)
-        collect()
-        return result
-
-    cuda = sys.modules["torch.cuda"]
-    vars(cuda)["empty_cache"] = _after(collect, cuda.empty_cache)
-    after_import(
-        "accelerate.accelerator",
-        lambda module: framework_methods(module.Accelerator, {"free_memory": free_memory}),
-    )
-
-
-def module_tracker(before: Function, after: Function) -> None:
-    """Wraps the hooks that `FlopCounterMode` puts on all modules, which know no sharded tensor."""
-    tracker = importlib.import_module("torch.utils.module_tracker").ModuleTracker
-    framework_methods(tracker, {"_fw_pre_hook": before, "_fw_post_hook": after})
-
-
-def cuda_graphs(are_allowed: Callable[[], bool]) -> None:
-    """Asks before Inductor compiles with CUDA graphs. A `mode` would override its global option."""
-    option = "triton.cudagraphs"
-
-    def compile_graph(original: Function, backend: Any, *args: Any, **kwargs: Any) -> Any:
-        by_default = importlib.import_module("torch._inductor.config").triton.cudagraphs
-        if backend.config.get(option, by_default) and not are_allowed():
-            backend = copy.copy(backend)
-            backend.config = backend.config | {option: False}
-        return original(backend, *args, **kwargs)
-
-    framework_methods(
-        sys.modules["torch"]._TorchCompileInductorWrapper, {"__call__": compile_graph}
-    )
-
-
-def input_hook(hook: Function | None) -> None:
-    """Sets or removes a forward pre-hook of every module, always under the same key.
-
-    torch.compile guards the key, and a registration would give it a new one in each call.
-    """
-    hooks = sys.modules["torch.nn.modules.module"]._global_forward_pre_hooks
-    if hook is None:
-        hooks.pop(INPUT_HOOK, None)
-    else:
-        hooks[INPUT_HOOK] = hook
-
-
-def global_hook_warning(has_other_hooks: Callable[[], bool]) -> None:
-    """Keeps a compiled module from warning of `input_hook`, which the script cannot remove."""
-    names = vars(sys.modules["torch.nn.modules.module"])
-    has_any = names.get("_has_any_global_hook")
-    if has_any is None:
-        return
-
-    def has_hooks_of_script() -> object:
-        return has_other_hooks() if INPUT_HOOK in names["_global_forward_pre_hooks"] else has_any()
-
-    names["_has_any_global_hook"] = has_hooks_of_script
+# Random numbers
 
 
 _random_wrappers: dict[str, list[Function]] = {}  # by the name of an operator
 
 
+@installs(_THREADS, "torch:*seed *_rng_state torch.random:*seed *_rng_state")
 def generator_functions(wrappers: Mapping[str, Function]) -> None:
-    """Wraps functions of `torch.random` under both their names, which pickle needs to agree."""
+    """Lets other threads seed and save this rank's own stream during a turn.
+
+    Each function has two names, which pickle needs to agree.
+    """
     torch = sys.modules["torch"]
     for name, wrapper in wrappers.items():
-        wrapped = _around(getattr(torch, name), wrapper)
+        wrapped = around(getattr(torch, name), wrapper)
         setattr(torch, name, wrapped)
         setattr(torch.random, name, wrapped)
 
 
+@installs(_THREADS, "torch.ops.aten:kernels")
 def random_operators(names: Iterable[str], wrapper: Function) -> None:
-    """Calls `wrapper(name, run, *args, **kwargs)` in place of the kernels of these ATen operators.
+    """Gives other threads their own random generator. It also serves GPUs of different models.
 
+    It calls `wrapper(name, run, *args, **kwargs)` in place of the kernels of these operators.
     A dispatch mode would slow down all operators, turn off `torch.compile`, and cover one thread.
     """
     import torch
@@ -580,33 +553,80 @@ def _aten_library() -> Any:
     return sys.modules["torch"].library.Library("aten", "IMPL")
 
 
-def global_optimizer_hook(hook: Function) -> None:
-    """Calls `hook` after each step of any optimizer, since the script passes none to seqsync."""
-    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(hook)
+# Compilers and kernels
+
+compile_function = Patch(
+    _START, "torch:compile", "Notices `fullgraph=True`, which takes no lazy output."
+)
+graph_substitution = Patch(
+    _START,
+    "torch.compiler:substitute_in_graph?",
+    "Passes Dynamo the function of an extension without its wrapper.",
+)
+graph_order = Patch(
+    _COMPILED,
+    "torch._dynamo:settings",
+    "Fixes the order in which Dynamo tries its graphs, so that a checkpoint repeats the same.",
+)
+cuda_graphs = Patch(
+    _MODEL,
+    "torch:_TorchCompileInductorWrapper.__call__",
+    "Turns CUDA graphs off in a turn. A `mode` would override Inductor's global option.",
+)
+triton_launches = Patch(
+    _START,
+    "triton.runtime.jit:KernelInterface.__getitem__?",
+    "Gives a kernel plain tensors, so that each rank may tune it alone.",
+)
 
 
-@contextlib.contextmanager
-def collective_methods(notice: Callable[[], None]) -> Iterator[None]:
-    """Calls `notice` before each collective of a process group, since these have no hooks."""
-
-    def wrap(method: Function) -> Function:
-        def wrapper(*args: Any, **kwargs: Any) -> Any:
-            notice()
-            return method(*args, **kwargs)
-
-        return wrapper
-
-    group_class = getattr(sys.modules["torch.distributed"], "ProcessGroup", object)
-    with contextlib.ExitStack() as stack:
-        for name in list(vars(group_class)):
-            if name.replace("_", "").startswith(_COLLECTIVES) and not name.startswith("__"):
-                stack.enter_context(patched(group_class, name, wrap(getattr(group_class, name))))
-        yield
+@installs(_COMPILED, "torch._dynamo.*:* *.* torch.fx.experimental.symbolic_shapes:_iterate_exprs")
+def graph_capture(methods: Iterable[tuple[object, str, Function]]) -> None:
+    """Replaces methods of torch.compile, which cannot trace a sharded tensor."""
+    for owner, name, method in methods:
+        setattr(owner, name, method)
 
 
+@installs(_FIRST_CALL, "*.fmha:_memory_efficient_attention*")
+def xformers_attention(fmha: ModuleType, wrap: Callable[[Function], Function]) -> None:
+    """Wraps xformers' attention, which uses no autograd function unless it needs gradients.
+
+    Scripts import the public functions by name, so the private ones behind them are replaced.
+    """
+    for name in ("_memory_efficient_attention", "_memory_efficient_attention_forward"):
+        if name in vars(fmha):
+            setattr(fmha, name, wrap(getattr(fmha, name)))
+
+
+@installs(_FIRST_CALL, "sageattention:functions fastvideo_kernel:functions")
+def kernel_function(function: FunctionType, wrap: Callable[[Function], Function]) -> None:
+    """Has a kernel that is a Python function call `wrap(original)`, as nothing dispatches it.
+
+    Scripts import such a function by name, and keep it in attributes, partials and registries.
+    Replacing its code reaches all of these. It must have no closure.
+    """
+    code = function.__code__
+    original = FunctionType(code, function.__globals__, function.__name__, function.__defaults__)
+    original.__kwdefaults__ = function.__kwdefaults__
+    original.__annotations__ = function.__annotations__
+
+    # This code will see the library's globals, so it gets the wrapper as a default. It is one line,
+    # which tracebacks and warnings show as the first line of the function.
+    forward = (lambda *args, seqsync_wrapper, **kwargs: seqsync_wrapper(*args, **kwargs)).__code__
+    function.__kwdefaults__ = {**(original.__kwdefaults__ or {}), "seqsync_wrapper": wrap(original)}
+    function.__code__ = forward.replace(
+        co_name=code.co_name, co_filename=code.co_filename, co_firstlineno=code.co_firstlineno
+    )
+    vars(function).update(__wrapped__=original, __signature__=inspect.signature(original))
+
+
+# Optimizers
+
+
+@installs("inside a loop over `turns`", "torch.optim:Optimizer.hooks *:*.step")
 @contextlib.contextmanager
 def before_steps(check: Callable[[object], None]) -> Iterator[None]:
-    """Calls `check` with each optimizer or scheduler that steps. Schedulers have no hooks."""
+    """Refuses an optimizer or scheduler that steps in each turn. Schedulers have no hooks."""
 
     def check_and_step(step: Function, scheduler: object, *args: Any, **kwargs: Any) -> Any:
         check(scheduler)
@@ -620,27 +640,13 @@ def before_steps(check: Callable[[object], None]) -> Iterator[None]:
             cls = pending.pop()
             pending += cls.__subclasses__()
             if step := vars(cls).get("step"):
-                stack.enter_context(patched(cls, "step", _around(step, check_and_step)))
+                stack.enter_context(patched(cls, "step", around(step, check_and_step)))
         yield
 
 
-def autograd_engine(run: Function) -> Patch:
-    """Sends each backward pass through `run`, since an optimizer's wrapper may be the caller.
-
-    `run` gets the original function and its arguments.
-    """
-    autograd = sys.modules["torch.autograd"]
-    return patched(autograd, "_engine_run_backward", _around(autograd._engine_run_backward, run))
-
-
-def script_backward(run: Function) -> None:
-    """Like `autograd_engine`, for the rest of the process."""
-    autograd = sys.modules["torch.autograd"]
-    vars(autograd)["_engine_run_backward"] = _around(autograd._engine_run_backward, run)
-
-
+@installs(_MODEL, "torch.optim:Optimizer.hooks")
 def before_optimizer_step(notice: Callable[[object], None], after_closure: bool = False) -> None:
-    """Calls `notice` with each optimizer that steps, since the script passes none to seqsync.
+    """Lets the other ranks go before an optimizer steps, since the script passes none to seqsync.
 
     With `after_closure`, it follows a step's closure, in which Lightning runs its last batch.
     """
@@ -661,62 +667,89 @@ def before_optimizer_step(notice: Callable[[object], None], after_closure: bool 
     sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(hook)
 
 
+@installs(_ALWAYS, "torch.optim:Optimizer.hooks")
 def after_optimizer_step(notice: Callable[[Any], None]) -> None:
-    """Likewise afterwards. Lightning's training step runs inside that of its optimizer."""
+    """Counts steps at their end, since Lightning's training step runs inside its optimizer's."""
     register = sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook
     register(lambda optimizer, *_: notice(optimizer))
 
 
-def training_events(
-    backward: Function,
-    next_batch: Function,
-    enter_autocast: Function,
-    clip: Function,
-    before_update: Function,
-    after_update: Function,
-) -> None:
-    """Lets `seqsync-compare` follow any script. PyTorch has hooks only for optimizers.
+# Collectives, DDP and FSDP
 
-    The first four get the original function and its arguments.
-    """
-    torch = sys.modules["torch"]
-    torch.autograd.backward = _around(torch.autograd.backward, backward)
-    # Without this class, no samples are seen, as for a script that has no DataLoader.
-    if iterator := getattr(torch.utils.data.dataloader, "_BaseDataLoaderIter", None):
-        framework_methods(iterator, {"__next__": next_batch})
-    framework_methods(torch.autocast, {"__enter__": enter_autocast})
-    for name in "clip_grad_norm_", "get_total_norm":  # the second since PyTorch 2.6
-        if original := getattr(torch.nn.utils, name, None):
-            wrapped = _around(original, clip)
-            setattr(torch.nn.utils, name, wrapped)
-            if name in vars(torch.nn.utils.clip_grad):
-                setattr(torch.nn.utils.clip_grad, name, wrapped)
-    optimizers = sys.modules["torch.optim.optimizer"]
-    optimizers.register_optimizer_step_pre_hook(before_update)
-    optimizers.register_optimizer_step_post_hook(after_update)
+group_functions = Patch(
+    _TRAINING,
+    "torch.distributed.distributed_c10d:_new_process_group_helper? ProcessGroup.shutdown?",
+    "Notices that a process group is made or ended, which waits without an operator.",
+)
+transfers = Patch(
+    _FIRST_TURN,
+    "torch.distributed:ProcessGroup.send ProcessGroup.recv ProcessGroup.recv_anysource",
+    "Keeps these out of the count of collectives by which the daemon finds a late rank.",
+)
+ddp_forward = Patch(
+    _TURNS,
+    "torch.nn.parallel:DistributedDataParallel()._post_forward",
+    "Keeps DDP from averaging the first turn alone. Its flags also change for the last turn.",
+)
+ddp_join = Patch(
+    _TURNS,
+    "torch.distributed.algorithms.join:Join.notify_join_context",
+    "Notices ranks that have run out of batches.",
+)
+active_ddp = Patch(
+    _TURNS,
+    "torch.nn.parallel:DistributedDataParallel._active_ddp_module",
+    "Has torch.compile make the same graphs, whether or not the call of DDP has returned.",
+)
+ddp_arming = Patch(
+    _MODEL,
+    "torch.distributed:Reducer.prepare_for_backward",
+    "Skips a script's own arming of DDP's reducer, as in Lightning's manual optimization.",
+)
+ddp_builtin_hooks = Patch(
+    _MODEL,
+    "torch.distributed:_register_builtin_comm_hook",
+    "Gives a hook in C++ the script's process group, since seqsync gives the reducer its own.",
+)
+fsdp1_summons = Patch(
+    _MODEL,
+    "torch.distributed.fsdp._state_dict_utils:_unshard_fsdp_state_params "
+    "torch.distributed.fsdp._unshard_param_utils:_unshard_fsdp_state_params",
+    "Lets the other ranks go before `summon_full_params` gathers weights. No hook sees that.",
+)
 
 
-def optimizer_step(optimizer: Any, step: Function) -> None:
-    """Wraps a `step` of the script's own, which may never call PyTorch's hooks for optimizers.
-
-    `step` gets the original method, the optimizer and the arguments. Schedulers need a method.
-    """
-    if not getattr(optimizer.step, "hooked", False):
-        wrapped: Any = _around(optimizer.step, step)
-        wrapped.hooked = True
-        optimizer.step = MethodType(wrapped, optimizer)
+@installs(_MODEL, "torch.distributed.fsdp.fully_sharded_data_parallel:_root_pre_forward")
+def fsdp1_forward(notice: Callable[[], None], uncompiled: Function) -> None:
+    """Lets the other ranks go before FSDP1 gathers weights. No hook sees a call of `forward`."""
+    fsdp: Any = sys.modules["torch.distributed.fsdp.fully_sharded_data_parallel"]
+    fsdp._root_pre_forward = uncompiled(around(fsdp._root_pre_forward, calling_first(notice)))
 
 
-def reductions(reduce: Function) -> None:
-    """Wraps the methods with which a process group sums tensors. Their names vary by version."""
+@installs(_TURNS, "torch.distributed.fsdp:options colossalai:options")
+def reduction_option(owner: object, name: str, value: object) -> TemporaryPatch:
+    """Has all ranks reduce alike, although only some have seen the script's latest settings."""
+    return patched(owner, name, value)
+
+
+@installs(_SEPARATE, "torch.distributed:ProcessGroup.*")
+@contextlib.contextmanager
+def collective_methods(notice: Callable[[], None]) -> Iterator[None]:
+    """Calls `notice` before each collective of a process group, since these have no hooks."""
     group_class = getattr(sys.modules["torch.distributed"], "ProcessGroup", object)
-    names = [name for name in vars(group_class) if "reduce" in name and not name.startswith("__")]
-    framework_methods(group_class, dict.fromkeys(names, reduce))
+    with contextlib.ExitStack() as stack:
+        for name in list(vars(group_class)):
+            if name.replace("_", "").startswith(_COLLECTIVES) and not name.startswith("__"):
+                method = around(getattr(group_class, name), calling_first(notice))
+                stack.enter_context(patched(group_class, name, method))
+        yield
 
 
+@installs(_FIRST_TURN, "torch.ops.c10d:kernels")
 def collective_operators(operators: Iterable[Any], notice: Callable[[Any], None]) -> object:
-    """Calls `notice(args)` before each of these c10d operators, while the returned library lives.
+    """Notices each collective before it can block.
 
+    It calls `notice(args)` before each of these operators, while the returned library lives.
     DDP calls them from C++. A dispatch mode would be on a stack that the script may pop.
     """
     import torch
@@ -734,109 +767,57 @@ def collective_operators(operators: Iterable[Any], notice: Callable[[Any], None]
     return library
 
 
-def group_functions(notice: Callable[[object], None]) -> None:
-    """Calls `notice` before a process group is made or ended, which waits without an operator.
+# transformers, TRL, accelerate and Lightning
 
-    It gets the group that ends, or something else for a new one.
-    """
-
-    def call(original: Function, first: object, *args: object, **kwargs: object) -> object:
-        notice(first)
-        return original(first, *args, **kwargs)
-
-    c10d = sys.modules["torch.distributed.distributed_c10d"]
-    for owner, name in (c10d, "_new_process_group_helper"), (c10d.ProcessGroup, "shutdown"):
-        if hasattr(owner, name):
-            setattr(owner, name, _around(getattr(owner, name), call))
-
-
-@contextlib.contextmanager
-def ddp_forward(ddp: Any, join: Any, end_forward: Function, notify: Function) -> Iterator[None]:
-    """Wraps the method that arms DDP's reducer, and that by which `Join` counts the ranks."""
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(patched(ddp, "_post_forward", _around(ddp._post_forward, end_forward)))
-        if ddp._join_config.enable:
-            counting = staticmethod(_around(join.notify_join_context, notify))
-            stack.enter_context(patched(join, "notify_join_context", counting))
-        yield
-
-
-def ddp_arming(reducer_class: type, is_taken_over: Callable[[object], bool]) -> None:
-    """Skips a script's own arming of DDP's reducer, as in Lightning's manual optimization."""
-    original = reducer_class.prepare_for_backward  # type: ignore[attr-defined]
-
-    def prepare_for_backward(reducer: object, outputs: object) -> None:
-        if not is_taken_over(reducer):
-            original(reducer, outputs)
-
-    reducer_class.prepare_for_backward = prepare_for_backward  # type: ignore[attr-defined]
-
-
-def ddp_builtin_hooks(notice: Callable[[object], None]) -> None:
-    """Calls `notice(reducer)` before it gets a hook in C++, which keeps the reducer's group."""
-
-    def register(original: Function, reducer: object, *args: Any, **kwargs: Any) -> None:
-        notice(reducer)
-        original(reducer, *args, **kwargs)
-
-    framework_methods(sys.modules["torch.distributed"], {"_register_builtin_comm_hook": register})
+eager_attention = Patch(
+    _CALL,
+    "transformers.models.*:eager_attention_forward",
+    "Replaces eager attention, which is in no registry but in the file of each model.",
+)
+trainer_steps = Patch(
+    _TRAINER, "transformers:Trainer().methods", "Wraps the steps of the script's trainer."
+)
+skip_first_batches = Patch(
+    _GROUPS,
+    "transformers.trainer:skip_first_batches",
+    "Lets Trainer resume with groups, since this function builds a loader for processes.",
+)
+trl_loss = Patch(
+    _TRAINER,
+    "trl:SFTTrainer().compute_loss",
+    "Computes the metrics of SFT and DPO after the backward pass.",
+)
+trl_reference = Patch(
+    _TRAINER,
+    "trl:DPOTrainer().precompute_ref_logps",
+    "Calls the reference model before the policy, which spares a replay.",
+)
+accelerator_padding = Patch(
+    _TRAINER,
+    "accelerate:Accelerator().pad_across_processes",
+    "Keeps Trainer from copying all logits into a longer tensor.",
+)
+lightning_log = Patch(
+    _START,
+    "lightning.pytorch.core.module:LightningModule.log "
+    "pytorch_lightning.core.module:LightningModule.log",
+    "Keeps a `forward` that logs from running in each turn.",
+)
 
 
-def framework_methods(cls: type | ModuleType, wrappers: Mapping[str, Function]) -> None:
-    """Wraps methods of DDP, FSDP2, accelerate and the like, since the script has no line for that.
-
-    Each wrapper gets the original method and its arguments.
-    """
-    for name, wrapper in wrappers.items():
-        _check_exists(cls, name)
-        setattr(cls, name, _around(getattr(cls, name), wrapper))
-
-
-def fsdp1_gathers(
-    before_forward: Callable[[], None], summon: Function, uncompiled: Function
-) -> None:
-    """Gives notice before FSDP1 gathers weights. No hook sees `forward` or `summon_full_params`."""
-    package = "torch.distributed.fsdp"
-    wrapper: Any = sys.modules[f"{package}.fully_sharded_data_parallel"]
-    wrapper._root_pre_forward = uncompiled(_after(before_forward, wrapper._root_pre_forward))
-    for name in "_state_dict_utils", "_unshard_param_utils":
-        framework_methods(sys.modules[f"{package}.{name}"], {"_unshard_fsdp_state_params": summon})
-
-
-def collectives_and_save(modules: Iterable[ModuleType], wrappers: Mapping[int, Function]) -> None:
-    """Replaces functions, given by their `id`, wherever `modules` have imported them.
-
-    They would take the numbers of groups that an accelerator returns for those of ranks.
-    """
-    for module in modules:
-        if type(module) is not ModuleType:  # a lazy module would load itself
-            continue
-        for name, value in vars(module).copy().items():
-            if id(value) in wrappers:
-                setattr(module, name, wrappers[id(value)])
-
-
-# transformers
-
-
-def registry_entry(registry: Any, name: str, function: Function) -> Patch:
+@installs(_CALL, "transformers:AttentionInterface()._local_mapping")
+def registry_entry(registry: Any, name: str, function: Function) -> TemporaryPatch:
     """Replaces an attention or a mask function. Models branch on its name, so that must stay."""
     return patched(registry, "_local_mapping", {**registry._local_mapping, name: function})
 
 
-def eager_attention(modeling: ModuleType, function: Function) -> Patch:
-    """Replaces eager attention, which is in no registry but in the file of each model."""
-    return patched(modeling, "eager_attention_forward", function)
-
-
-def skip_first_batches(function: Function) -> None:
-    """Replaces the function with which Trainer resumes, since it builds a loader for processes."""
-    _check_exists(sys.modules["transformers.trainer"], "skip_first_batches")
-    vars(sys.modules["transformers.trainer"])["skip_first_batches"] = function
-
-
+@installs(
+    _START,
+    "transformers.trainer:Trainer.__init_subclass__ *:*.train *.evaluate *.predict "
+    "*.get_*_dataloader *.compute_ref*_log_probs",
+)
 def trainer_methods(module: ModuleType, before_use: Callable[[Any], Any]) -> None:
-    """Calls `before_use` whenever a Trainer is about to run or to build a data loader.
+    """Finds a Trainer before it runs or builds a data loader, also for `SEQSYNC_CP_SIZE`.
 
     Callbacks run only after the loaders are built. The methods of subclasses and their mixins are
     wrapped too, since they may call those of Trainer late or never.
@@ -879,115 +860,14 @@ def trainer_methods(module: ModuleType, before_use: Callable[[Any], Any]) -> Non
     trainer_class.__init_subclass__ = classmethod(initialize_subclass)
 
 
-def trainer_attribute(trainer: object, name: str, value: object) -> Patch:
-    """Replaces `compute_loss` or an option of one trainer, whose metrics must wait for backward."""
-    return _replaced(trainer, name, value)
-
-
-def accelerator_padding(accelerator: object, pad: Function) -> Patch:
-    """Replaces the method with which Trainer would copy all logits into a longer tensor."""
-    return _replaced(accelerator, "pad_across_processes", pad)
-
-
-# DeepSpeed
-
-
-@contextlib.contextmanager
-def deepspeed_boundary(engine: object) -> Iterator[None]:
-    """Has an engine accumulate, and not count that. It has no `no_sync` for ZeRO-2 and ZeRO-3."""
-    with (
-        _replaced(engine, "is_gradient_accumulation_boundary", lambda: False),
-        _replaced(engine, "step", lambda *_, **__: None),
-    ):
-        yield
-
-
-def deepspeed_reduction(engine: object, reduces: bool) -> Patch:
-    """Leaves the reduction after the last turn to the script's own `engine.backward`."""
-    return _replaced(engine, "enable_backward_allreduce", reduces)
-
-
-def deepspeed_accumulation(optimizer: Any) -> Patch:
-    """Tells a ZeRO optimizer that a step has several backward passes.
-
-    With offloading, DeepSpeed 0.16 would otherwise keep only the gradients of the last one.
-    """
-    steps = max(optimizer.gradient_accumulation_steps, 2)
-    return _replaced(optimizer, "gradient_accumulation_steps", steps)
-
-
-def deepspeed_partition(optimizer: Any, keep: Function) -> None:
-    """Sends each reduced gradient that a rank of ZeRO-2 keeps through `keep`; it has no hook."""
-    vars(optimizer)["copy_grads_in_partition"] = _around(optimizer.copy_grads_in_partition, keep)
-
-
-def zero_grad(optimizer: Any, notice: Callable[[], None]) -> None:
-    """Calls `notice` before a ZeRO optimizer clears the gradients, for which it has no hook."""
-    vars(optimizer)["zero_grad"] = _after(notice, optimizer.zero_grad)
-
-
-def deepspeed_timers(engine: Any) -> None:
-    """Turns off an engine's timers of the backward pass, which cannot be nested."""
-    for name in ("backward_timers", "backward_inner_timers", "backward_reduce_timers"):
-        _check_exists(engine.engine_timers, name)
-        setattr(engine.engine_timers, name, [])
-
-
-def deepspeed_runners(module: ModuleType, export: Callable[[Any], None]) -> None:
-    """Calls `export` with each multi-node runner, which passes on only the variables it knows."""
-    initialize = module.MultiNodeRunner.__init__
-
-    @functools.wraps(initialize)
-    def initialize_runner(runner: object, *args: Any, **kwargs: Any) -> None:
-        initialize(runner, *args, **kwargs)
-        export(runner)
-
-    module.MultiNodeRunner.__init__ = initialize_runner
-
-
-# xformers
-
-
-def xformers_attention(fmha: ModuleType, wrap: Callable[[Function], Function]) -> None:
-    """Wraps xformers' attention, which uses no autograd function unless it needs gradients.
-
-    Scripts import the public functions by name, so the private ones behind them are replaced.
-    """
-    for name in ("_memory_efficient_attention", "_memory_efficient_attention_forward"):
-        if name in vars(fmha):
-            setattr(fmha, name, wrap(getattr(fmha, name)))
-
-
-def kernel_function(function: FunctionType, wrap: Callable[[Function], Function]) -> None:
-    """Has a kernel that is a Python function call `wrap(original)`, as nothing dispatches it.
-
-    Scripts import such a function by name, and keep it in attributes, partials and registries.
-    Replacing its code reaches all of these. It must have no closure.
-    """
-    code = function.__code__
-    original = FunctionType(code, function.__globals__, function.__name__, function.__defaults__)
-    original.__kwdefaults__ = function.__kwdefaults__
-    original.__annotations__ = function.__annotations__
-
-    # This code will see the library's globals, so it gets the wrapper as a default. It is one line,
-    # which tracebacks and warnings show as the first line of the function.
-    forward = (lambda *args, seqsync_wrapper, **kwargs: seqsync_wrapper(*args, **kwargs)).__code__
-    function.__kwdefaults__ = {**(original.__kwdefaults__ or {}), "seqsync_wrapper": wrap(original)}
-    function.__code__ = forward.replace(
-        co_name=code.co_name, co_filename=code.co_filename, co_firstlineno=code.co_firstlineno
-    )
-    vars(function).update(__wrapped__=original, __signature__=inspect.signature(original))
-
-
-# accelerate and TRL
-
-
+@installs(_GROUPS, "accelerate:Accelerator().__class__")
 def accelerator_class(accelerator: object, mixin: type) -> None:
     """Puts `mixin` among the bases of one accelerator, whose properties must count groups."""
     base = type(accelerator)
     accelerator.__class__ = type(base.__name__, (mixin, base), {})
 
 
+@installs(_GROUPS, "trl.*:gather gather_object")
 @contextlib.contextmanager
 def trl_gathers(module_names: Iterable[str], accelerator: object) -> Iterator[None]:
     """Has TRL gather through `accelerator`, in place of functions that count processes."""
@@ -999,3 +879,129 @@ def trl_gathers(module_names: Iterable[str], accelerator: object) -> Iterator[No
                 if function and inspect.unwrap(function) is inspect.unwrap(getattr(utils, name)):
                     stack.enter_context(patched(module, name, getattr(accelerator, name)))
         yield
+
+
+@installs(_GROUPS, "torch:save torch.distributed:* accelerate.utils:*")
+def collectives_and_save(modules: Iterable[ModuleType], wrappers: Mapping[int, Function]) -> None:
+    """Checks functions that would take an accelerator's numbers of groups for those of ranks.
+
+    They are given by their `id`, and are replaced wherever `modules` have imported them.
+    """
+    for module in modules:
+        if type(module) is not ModuleType:  # a lazy module would load itself
+            continue
+        for name, value in vars(module).copy().items():
+            if id(value) in wrappers:
+                setattr(module, name, wrappers[id(value)])
+
+
+# DeepSpeed
+
+deepspeed_runners = Patch(
+    _START,
+    "deepspeed.launcher.multinode_runner:MultiNodeRunner.__init__",
+    "Passes seqsync's variables to other nodes, since a runner exports only those that it knows.",
+)
+deepspeed_boundary = Patch(
+    _TURNS,
+    "deepspeed:DeepSpeedEngine().is_gradient_accumulation_boundary DeepSpeedEngine().step",
+    "Has an engine accumulate, and not count that. It has no `no_sync` for ZeRO-2 and ZeRO-3.",
+)
+deepspeed_reduction = Patch(
+    _TURNS,
+    "deepspeed:DeepSpeedEngine().enable_backward_allreduce",
+    "Leaves the reduction after the last turn to the script's own `engine.backward`.",
+)
+deepspeed_accumulation = Patch(
+    _TURNS,
+    "deepspeed:ZeROOptimizer().gradient_accumulation_steps",
+    "With offloading, DeepSpeed 0.16 would keep only the gradients of the last turn.",
+)
+deepspeed_partition = Patch(
+    _MODEL,
+    "deepspeed:ZeROOptimizer().copy_grads_in_partition",
+    "Keeps ZeRO-2 from holding its gradients twice.",
+)
+zero_grad = Patch(
+    _MODEL,
+    "deepspeed:ZeROOptimizer().zero_grad",
+    "Lets the other ranks go before ZeRO clears the gradients, for which it has no hook.",
+)
+deepspeed_timers = Patch(
+    _FIRST_TURN,
+    "deepspeed:EngineTimers().backward_timers EngineTimers().backward_inner_timers "
+    "EngineTimers().backward_reduce_timers",
+    "Turns off an engine's timers of the backward pass, which cannot be nested.",
+)
+
+
+# seqsync-compare
+
+training_events = Patch(
+    _COMPARE,
+    "torch.autograd:backward torch.utils.data.dataloader:_BaseDataLoaderIter.__next__? "
+    "torch:autocast.__enter__ torch.optim:Optimizer.add_param_group",
+    "Follows any script, although PyTorch has hooks only for optimizers.",
+)
+accelerate_loaders = Patch(
+    _COMPARE,
+    "accelerate.data_loader:DataLoaderShard.__iter__ DataLoaderDispatcher.__iter__",
+    "Sees the script's batches, since these read one batch ahead.",
+)
+accelerate_optimizer = Patch(
+    _COMPARE,
+    "accelerate.optimizer:AcceleratedOptimizer.__init__",
+    "Wraps `step` first, since in float16 this class keeps the one that it finds.",
+)
+sharded_norms = Patch(
+    _COMPARE,
+    "torch.distributed.fsdp:FullyShardedDataParallel.clip_grad_norm_ "
+    "deepspeed.runtime.engine:DeepSpeedEngine.step",
+    "Records the norm of sharded gradients.",
+)
+dropout = Patch(
+    _COMPARE,
+    "torch.nn.functional:scaled_dot_product_attention torch.nn:Module.__setattr__",
+    "Turns dropout off, for the runs that follow a split run with other masks.",
+)
+saves = Patch(
+    _COMPARE,
+    "torch.serialization:save safetensors:serialize_file",
+    "Protects the user's files where no seccomp filter does. An audit hook sees Python's writes.",
+)
+
+
+@installs(_COMPARE, "torch.nn.utils:clip_grad_norm_ get_total_norm? torch.optim:Optimizer.hooks")
+def updates(clip: Function, before_update: Function, after_update: Function) -> None:
+    """Records the norm of the gradients, and the weights around each step."""
+    torch = sys.modules["torch"]
+    for name in "clip_grad_norm_", "get_total_norm":  # the second since PyTorch 2.6
+        if original := getattr(torch.nn.utils, name, None):
+            wrapped = around(original, clip)
+            setattr(torch.nn.utils, name, wrapped)
+            if name in vars(torch.nn.utils.clip_grad):
+                setattr(torch.nn.utils.clip_grad, name, wrapped)
+    optimizers = sys.modules["torch.optim.optimizer"]
+    optimizers.register_optimizer_step_pre_hook(before_update)
+    optimizers.register_optimizer_step_post_hook(after_update)
+
+
+@installs(_COMPARE, "torch.optim:Optimizer().step")
+def optimizer_step(optimizer: Any, step: Function) -> None:
+    """Wraps a `step` of the script's own, which may never call PyTorch's hooks for optimizers.
+
+    `step` gets the original method, the optimizer and the arguments. Schedulers need a method.
+    """
+    if not getattr(optimizer.step, "hooked", False):
+        wrapped: Any = around(optimizer.step, step)
+        wrapped.hooked = True
+        optimizer.step = MethodType(wrapped, optimizer)
+
+
+@installs(_COMPARE, "torch.distributed:ProcessGroup.*reduce*")
+def reductions(reduce: Function) -> None:
+    """Wraps the methods with which a process group sums tensors. Their names vary by version."""
+    group_class = getattr(sys.modules["torch.distributed"], "ProcessGroup", object)
+    names = [name for name in vars(group_class) if "reduce" in name and not name.startswith("__")]
+    for name in names:
+        setattr(group_class, name, around(getattr(group_class, name), reduce))

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from seqsync import _c, _messages, _patches, _waits
 from seqsync._launching import launch, progress, rendezvous
+from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError
 
 _NAME_MAX = 63
@@ -347,7 +348,7 @@ class Session:
 
         `check` runs while it waits, and closes the session if it raises.
         """
-        with self.lock, _patches.patched(self, "_while_reconnecting", check):
+        with self.lock, patched(self, "_while_reconnecting", check):
             self.check_usable()
             self.commit = None
             if self.on_reconnect:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from seqsync import _option_variables, _patches
+from seqsync._patching import TemporaryPatch, after_import
 from seqsync._process_tree import Flag, ProcessTree
 from seqsync.errors import Error, warn
 
@@ -46,7 +47,7 @@ def install() -> None:
         raise Error(f"{_SPLIT} and {_CP_SIZE} are both set; unset one of them", "CONFIG")
     tree = ProcessTree()
     # seqsync-run ends without exit handlers, so its rank 0 must warn in its place.
-    _patches.after_import("seqsync.run", lambda module: tree.exclude_children())
+    after_import("seqsync.run", lambda module: tree.exclude_children())
     if not names:
         atexit.register(_warn_if_unused, tree, _option_variables.warn_of_unused_threshold)
         atexit.register(
@@ -63,20 +64,18 @@ def install() -> None:
         tree.set(Flag.USED)
         same_variable.check(name, {name: value.strip(), **_option_variables.values()})
 
-    def export(runner: Any) -> None:
+    def export(initialize: Callable[..., None], runner: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(runner, *args, **kwargs)
         tree.set(Flag.USED)  # The ranks are not below this process, and speak for themselves.
         for variable, text in {name: value, **_option_variables.values()}.items():
             if text:
                 runner.add_export(variable, text)
 
     before_use = (_in_turns if name == _SPLIT else _in_groups)(value, on_use, tree)
-    _patches.after_import(
+    after_import(
         "transformers.trainer", lambda module: _patches.trainer_methods(module, before_use)
     )
-    _patches.after_import(
-        "deepspeed.launcher.multinode_runner",
-        lambda module: _patches.deepspeed_runners(module, export),
-    )
+    _patches.deepspeed_runners.wrap(export)
     unused = f"{name}={value} had no effect: {_WHY_UNUSED[name]}"
     atexit.register(_warn_if_unused, tree, lambda: warn(unused))
 
@@ -104,16 +103,14 @@ def _in_turns(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Call
         tree.set(Flag.USED)  # or else the session says why not
         session.after_step(optimizer)
 
-    def before_use(trainer: Any) -> Callable[[], _patches.Patch]:
+    def before_use(trainer: Any) -> Callable[[], TemporaryPatch]:
         from seqsync.integrations.split.trainer import attach
 
         return attach(session, trainer)
 
     Wrappers(session).install()
     _patches.excepthook(session.after_error)
-    _patches.after_import(
-        "torch.optim.optimizer", lambda _: _patches.after_optimizer_step(after_step)
-    )
+    after_import("torch.optim.optimizer", lambda _: _patches.after_optimizer_step(after_step))
     return before_use
 
 

@@ -9,6 +9,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+from seqsync import _patches
 from seqsync.errors import Error
 from seqsync.integrations.versions import OLDEST, require
 
@@ -40,6 +41,7 @@ def group_size(variable: str, value: str, processes: int) -> int:
 
 def wrap_method(trainer: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Has this trainer's method `name` call `wrapper(original, *args, **kwargs)`."""
+    _patches.trainer_steps.note()
     original = vars(trainer).get(name) or functools.partial(_call_of_class, trainer, name)
     method = functools.partial(wrapper, original)
     setattr(trainer, name, functools.update_wrapper(method, getattr(trainer, name)))

@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.distributed import ReduceOp
 
 import seqsync.torch
-from seqsync import _patches
+from seqsync._patching import after_import
 from seqsync.errors import Error, warn
 from seqsync.integrations import require
 
@@ -228,4 +228,4 @@ def _register(module: Any) -> None:
 
 
 for _other in set(_PACKAGES) - {_DEFAULT}:
-    _patches.after_import(f"{_other.trainer}.strategies.ddp", _register)
+    after_import(f"{_other.trainer}.strategies.ddp", _register)

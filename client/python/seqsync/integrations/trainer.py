@@ -64,7 +64,7 @@ def adapt(trainer: Any, parallelize: Callable[[nn.Module], object]) -> None:
     for name in _MODELS:
         if isinstance(model := getattr(trainer, name, None), nn.Module):
             parallelize(model)
-    _patches.skip_first_batches(skip_first_batches)
+    _patches.skip_first_batches.replace(skip_first_batches)
     size = accelerator.cp_size
     total = trainer.get_total_train_batch_size
     flops = trainer.floating_point_ops

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import stand_ins
 
-from seqsync._patches import after_import
+from seqsync._patching import after_import
 
 IS_SPLIT = "SEQSYNC_SPLIT" in os.environ or "SEQSYNC_CP_SIZE" in os.environ
 

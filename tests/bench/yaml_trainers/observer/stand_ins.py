@@ -1,6 +1,6 @@
 """Replaces what a tool cannot do without a GPU, in the runs with and without a variable."""
 
-from seqsync._patches import after_import
+from seqsync._patching import after_import
 
 
 def skip_peer_check(module):

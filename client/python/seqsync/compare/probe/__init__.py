@@ -22,7 +22,7 @@ import os
 import random
 from types import ModuleType
 
-from seqsync import _patches
+from seqsync._patching import after_import
 
 GUARD_VARIABLE = "_SEQSYNC_COMPARE_GUARD"  # names the guard's socket, if it has one
 _RANK_VARIABLES = "LOCAL_RANK", "RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"
@@ -32,8 +32,8 @@ _RANK_VARIABLES = "LOCAL_RANK", "RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLU
 def install() -> None:
     seed = _seed()
     random.seed(seed)
-    _patches.after_import("numpy.random", lambda module: module.seed(seed))
-    _patches.after_import("torch", functools.partial(_watch, seed))
+    after_import("numpy.random", lambda module: module.seed(seed))
+    after_import("torch", functools.partial(_watch, seed))
     if socket_name := os.environ.get(GUARD_VARIABLE):
         from seqsync.compare.probe import _writes
 

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from typing import Any
 
 from torch import nn
-from torch.nn import functional as F
 
 from seqsync import _patches
 
@@ -18,8 +17,7 @@ _RATE_POSITION = 4  # among the arguments of `scaled_dot_product_attention`
 
 
 def turn_off() -> None:
-    _patches.framework_methods(F, {"scaled_dot_product_attention": _attend})
-    _patches.framework_methods(nn.Module, {"__setattr__": _set_attribute})
+    _patches.dropout.wrap(_attend, _set_attribute)
 
 
 def _attend(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -6,20 +6,13 @@ and safetensors write from C++ and Rust, so they are wrapped.
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
-from types import ModuleType
+from collections.abc import Callable
 from typing import Any
 
 from seqsync import _patches
 from seqsync.compare._guard import changes, questions
-
-# The module, the function, and the name of its second parameter, which is the file
-_NATIVE_WRITERS = (
-    ("torch.serialization", "save", "f"),
-    ("safetensors", "serialize_file", "filename"),
-)
 
 
 def install(socket_name: str) -> None:
@@ -33,16 +26,11 @@ def install(socket_name: str) -> None:
         if event in events and (found := changes.changes_of_event(event, arguments)):
             questions.ask(socket_name, found)
 
-    sys.addaudithook(audit)
-    for module, function, parameter in _NATIVE_WRITERS:
-        _patches.after_import(module, functools.partial(_wrap, socket_name, function, parameter))
-
-
-def _wrap(socket_name: str, function: str, parameter: str, module: ModuleType) -> None:
-    def save(original: _patches.Function, *args: Any, **kwargs: Any) -> Any:
-        file = args[1] if len(args) > 1 else kwargs.get(parameter)
+    def save(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        file = args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename"))
         if isinstance(file, str | os.PathLike):
             questions.ask(socket_name, changes.changes_of_save(file))
         return original(*args, **kwargs)
 
-    _patches.framework_methods(module, {function: save})
+    sys.addaudithook(audit)
+    _patches.saves.wrap(save)

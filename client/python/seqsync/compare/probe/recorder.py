@@ -8,6 +8,7 @@ which are the same in all runs.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import math
 import os
@@ -15,7 +16,6 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from types import ModuleType
 from typing import Any, NamedTuple
 
 import torch
@@ -23,6 +23,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from seqsync import _patches
+from seqsync._patching import after_import, patched
 from seqsync.compare.probe import _memory, facts
 from seqsync.compare.probe._graphs import Graphs
 from seqsync.compare.probe._names import TensorNames
@@ -74,24 +75,18 @@ class StepRecorder:
         self._last_update_end = self._clock()
 
     def install(self) -> None:
-        _patches.training_events(
-            backward=self._backward,
-            next_batch=self._next_batch,
-            enter_autocast=self._enter_autocast,
-            clip=self._clip,
-            before_update=_uncompiled(self._before_update),
-            after_update=_uncompiled(self._after_update),
+        _patches.training_events.wrap(
+            self._backward, self._next_batch, self._enter_autocast, self._add_param_group
         )
-        _patches.framework_methods(Optimizer, {"add_param_group": self._add_param_group})
+        _patches.updates(
+            self._clip, _uncompiled(self._before_update), _uncompiled(self._after_update)
+        )
         if self._graphs:
             _patches.reductions(self._reduce)
-        _patches.after_import("seqsync.torch._transport.gpu_links", _leave_out_probe_of_links)
-        _patches.after_import("accelerate.optimizer", self._watch_optimizers_of_accelerate)
-        _patches.after_import("accelerate.data_loader", self._watch_loaders_of_accelerate)
-        _patches.after_import("deepspeed.runtime.engine", self._watch_deepspeed)
-        _patches.after_import(
-            "torch.distributed.fsdp.fully_sharded_data_parallel", self._watch_fsdp1
-        )
+        after_import("seqsync.torch._transport.gpu_links", _leave_out_probe_of_links)
+        _patches.accelerate_optimizer.wrap(self._new_optimizer_of_accelerate)
+        _patches.accelerate_loaders.wrap(self._outer_batches)
+        _patches.sharded_norms.wrap(self._clip_of_fsdp1, self._step_of_deepspeed)
 
     def _clock(self) -> float:
         """Stands still while the probe works."""
@@ -123,16 +118,11 @@ class StepRecorder:
         self._batches += 1
         return batch
 
-    def _watch_loaders_of_accelerate(self, module: ModuleType) -> None:
-        """They read one batch ahead of the script."""
-        for loader in module.DataLoaderShard, module.DataLoaderDispatcher:
-            _patches.framework_methods(loader, {"__iter__": self._outer_batches})
-
     def _outer_batches(self, original: Function, loader: object) -> Iterator[object]:
         batches = original(loader)
 
         def fetch() -> object:
-            with _patches.patched(self, "_is_in_outer_loader", True):
+            with patched(self, "_is_in_outer_loader", True):
                 return next(batches)
 
         while True:
@@ -187,23 +177,17 @@ class StepRecorder:
         self._norms += _uncompiled(_finite)(norm)
         return norm
 
-    def _watch_fsdp1(self, module: ModuleType) -> None:
-        def clip(original: Function, *args: Any, **kwargs: Any) -> object:
-            with _patches.patched(self, "_norms", []):  # with NO_SHARD, it calls PyTorch's function
-                norm = original(*args, **kwargs)
-            self._norms += _uncompiled(_finite)(norm)
-            return norm
-
-        _patches.framework_methods(module.FullyShardedDataParallel, {"clip_grad_norm_": clip})
-
-    def _watch_deepspeed(self, module: ModuleType) -> None:
-        _patches.framework_methods(module.DeepSpeedEngine, {"step": self._step_of_deepspeed})
+    def _clip_of_fsdp1(self, original: Function, *args: Any, **kwargs: Any) -> object:
+        with patched(self, "_norms", []):  # with NO_SHARD, it calls PyTorch's function
+            norm = original(*args, **kwargs)
+        self._norms += _uncompiled(_finite)(norm)
+        return norm
 
     def _step_of_deepspeed(
         self, original: Function, engine: Any, *args: Any, **kwargs: Any
     ) -> object:
         updates = self._updates
-        with _patches.patched(self._names, "engine", engine):
+        with patched(self._names, "engine", engine):
             result = original(engine, *args, **kwargs)
         if self._record and self._updates > updates:
             self._record.steps[-1].norms += _finite(engine.get_global_grad_norm())
@@ -224,14 +208,9 @@ class StepRecorder:
         for optimizer in self._optimizers:
             _patches.optimizer_step(optimizer, self._own_step)
 
-    def _watch_optimizers_of_accelerate(self, module: ModuleType) -> None:
-        """In float16, they keep the `step` that they first find."""
-
-        def initialize(original: Function, *args: Any, **kwargs: Any) -> None:
-            self._wrap_own_steps()
-            original(*args, **kwargs)
-
-        _patches.framework_methods(module.AcceleratedOptimizer, {"__init__": initialize})
+    def _new_optimizer_of_accelerate(self, original: Function, *args: Any, **kwargs: Any) -> None:
+        self._wrap_own_steps()
+        original(*args, **kwargs)
 
     def _between_steps(self) -> None:
         self._wrap_own_steps()
@@ -360,8 +339,8 @@ class StepRecorder:
             os._exit(1)
 
 
-def _leave_out_probe_of_links(gpu_links: ModuleType) -> None:
-    _patches.framework_methods(gpu_links, {"complete": _memory.uncounted})
+def _leave_out_probe_of_links(gpu_links: Any) -> None:
+    gpu_links.complete = functools.partial(_memory.uncounted, gpu_links.complete)
 
 
 def _uncompiled(hook: Function) -> Function:

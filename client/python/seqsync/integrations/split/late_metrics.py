@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from seqsync import _patches
+from seqsync._patching import TemporaryPatch
 from seqsync.errors import UnsupportedError, warn
 from seqsync.integrations import trl, versions
 from seqsync.torch._core import streams
@@ -55,7 +56,7 @@ def if_known(trainer: Any) -> Iterator[None]:
         yield
         return
     pending: list[Callable[[], None]] = []
-    with _patches.trainer_attribute(trainer, "compute_loss", _Loss(trainer, pending)):
+    with _patches.trl_loss.replaced(_Loss(trainer, pending), of=trainer):
         yield
     for log in pending:
         log()
@@ -240,9 +241,9 @@ class _Loss:
         self, trainer: Any, model: object, inputs: dict[str, Any], options: dict[str, Any]
     ) -> Tensor:
         """Runs the library's method on the trainer or on its stand-in."""
-        has_scores: _patches.Patch = contextlib.nullcontext()
+        has_scores: TemporaryPatch = contextlib.nullcontext()
         if hasattr(trainer, "precompute_ref_logps"):
-            has_scores = _patches.trainer_attribute(trainer, "precompute_ref_logps", True)
+            has_scores = _patches.trl_reference.replaced(True, of=trainer)
         with has_scores:
             loss: Tensor = type(self._trainer).compute_loss(trainer, model, dict(inputs), **options)
         return loss

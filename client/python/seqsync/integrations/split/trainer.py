@@ -7,7 +7,6 @@ with sharded weights, and a rank waits for the others as long as their process g
 from __future__ import annotations
 
 import contextlib
-import functools
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -17,6 +16,7 @@ from torch import nn
 
 import seqsync.torch
 from seqsync import _patches
+from seqsync._patching import TemporaryPatch
 from seqsync.integrations import trl, versions, wrap_method
 from seqsync.integrations.generation import Predictions, wrapping_generate
 from seqsync.integrations.split import late_metrics
@@ -27,7 +27,7 @@ from seqsync.torch._split.outputs import logits
 Method = Callable[..., Any]
 
 
-def attach(session: SplitRun, trainer: Any) -> Callable[[], _patches.Patch]:
+def attach(session: SplitRun, trainer: Any) -> Callable[[], TemporaryPatch]:
     """Precedes each use of `trainer`. Returns the block for its scoring of a batch."""
     if not hasattr(trainer, "_seqsync_steps"):
         trainer._seqsync_steps = _Steps(session, trainer)
@@ -97,9 +97,7 @@ class _Steps:
 
     def _evaluate(self, loop: Method, /, *args: Any, **kwargs: Any) -> Any:
         """Trainer pads the logits before `preprocess_logits_for_metrics` reduces them."""
-        accelerator = self._trainer.accelerator
-        pad = functools.partial(logits.padded, accelerator.pad_across_processes)
-        with _patches.accelerator_padding(accelerator, pad):
+        with _patches.accelerator_padding.wrapped(logits.padded, of=self._trainer.accelerator):
             return loop(*args, **kwargs)
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import sys
 import threading
 from collections.abc import Callable
-from types import ModuleType
 from typing import Any
 
 from seqsync import _extensions, _patches
+from seqsync._patching import TemporaryPatch, after_import, patched
 from seqsync.errors import warn
 from seqsync.integrations import versions
 from seqsync.integrations.split.session import SplitRun
@@ -30,41 +29,23 @@ class Wrappers:
 
     def install(self) -> None:
         """Patches each framework once it is imported."""
-        ddp = {"__init__": self.ddp, "__setstate__": self.ddp_copy}
-        fsdp = "FSDPState", {"init": self.fully_shard}
-        accelerate = dict.fromkeys(("prepare", "prepare_model"), self.accelerate)
-        fabric = "Fabric", dict.fromkeys(("setup", "setup_module"), self.fabric)
-        lightning = "LightningModule", {"log": self.lightning_log}
-        patches: dict[str, tuple[str, dict[str, Any]]] = {
-            "torch.nn.parallel.distributed": ("DistributedDataParallel", ddp),
-            "torch.distributed.fsdp._fully_shard._fsdp_state": fsdp,
-            "torch.distributed._composable.fsdp._fsdp_state": fsdp,  # before PyTorch 2.6
-            "torch.distributed.fsdp.fully_sharded_data_parallel": (
-                "FullyShardedDataParallel",
-                {"__init__": self.fsdp1},
-            ),
-            "torch.distributed._composable.replicate": (
-                "_ReplicateState",
-                {"record_init_args": self.replicate},
-            ),
-            "torch.optim.optimizer": ("Optimizer", {"__init__": self.optimizer}),
-            "deepspeed.runtime.engine": ("DeepSpeedEngine", {"__init__": self.deepspeed}),
-            "colossalai.booster.booster": ("Booster", {"boost": self.colossalai}),
-            "accelerate.accelerator": ("Accelerator", accelerate),
-            "lightning.fabric.fabric": fabric,
-            "lightning_fabric.fabric": fabric,
-            "lightning.pytorch.core.module": lightning,
-            "pytorch_lightning.core.module": lightning,
-        }
-        for module_name, (name, methods) in patches.items():
-            _patches.after_import(module_name, functools.partial(_patch, name, methods))
-        _patches.after_import("torch", self._patch_torch)
+        _patches.new_ddp.wrap(self.ddp, self.ddp_copy)
+        _patches.replicate.wrap(self.replicate)
+        _patches.fully_shard.wrap(self.fully_shard)
+        _patches.new_fsdp1.wrap(self.fsdp1)
+        _patches.new_optimizer.wrap(self.optimizer)
+        _patches.new_engine.wrap(self.deepspeed)
+        _patches.boost.wrap(self.colossalai)
+        _patches.prepare.wrap(self.accelerate)
+        _patches.fabric_setup.wrap(self.fabric)
+        _patches.lightning_log.wrap(self.lightning_log)
+        after_import("torch", self._patch_torch)
 
     def _patch_torch(self, torch: Any) -> None:
         if self._session.may_split:
             _extensions.install(torch)
         _patches.new_modules(self._session.note_module)
-        _patches.framework_methods(torch, {"compile": self.compile})
+        _patches.compile_function.wrap(self.compile)
 
     def compile(self, original: Method, model: Any = None, **options: Any) -> Any:
         """Notes code that could not take a lazy output, since it forbids a break of its graph."""
@@ -84,8 +65,8 @@ class Wrappers:
     def _is_wanted(self) -> bool:
         return not self._thread.is_preparing and not self._session.is_off()
 
-    def _preparing(self) -> _patches.Patch:
-        return _patches.patched(self._thread, "is_preparing", True)
+    def _preparing(self) -> TemporaryPatch:
+        return patched(self._thread, "is_preparing", True)
 
     def ddp(self, original: Method, ddp: Any, *args: Any, **kwargs: Any) -> None:
         original(ddp, *args, **kwargs)
@@ -176,7 +157,3 @@ class Wrappers:
         holding = sys.modules.get("seqsync.torch._split.waiting.holding")
         if not (holding and holding.rules_out_turns("self.log()", "must run once for each batch")):
             original(*args, **kwargs)
-
-
-def _patch(name: str, methods: dict[str, Method], module: ModuleType) -> None:
-    _patches.framework_methods(getattr(module, name), methods)

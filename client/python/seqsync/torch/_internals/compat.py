@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 import inspect
 import itertools
 import sys
@@ -18,7 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.module_tracker import ModuleTracker
 
-from seqsync._patches import patched
+from seqsync import _patches
 from seqsync.torch._internals import private_names, versions
 from seqsync.torch._internals.versions import check_version as check_version
 from seqsync.torch._internals.versions import has_version as has_version
@@ -784,7 +785,15 @@ def running_ddp() -> Any:
 
 def outside_ddp() -> contextlib.AbstractContextManager[None]:
     """Has `running_ddp` and torch.compile see no DDP, as on a rank whose call has returned."""
-    return patched(nn.parallel.DistributedDataParallel, "_active_ddp_module", None)
+    return _patches.active_ddp.replaced(None)
+
+
+def is_ddp_in_join(ddp: Any) -> bool:
+    return bool(ddp._join_config.enable)
+
+
+def has_cuda_graphs_by_default() -> bool:
+    return bool(importlib.import_module("torch._inductor.config").triton.cudagraphs)
 
 
 def _replication_state(module: nn.Module) -> Any:

@@ -66,6 +66,7 @@ def keep_order_of_graphs() -> None:
     Otherwise a call with another length, between a forward pass and its recomputation, would give
     the recomputation a dynamic graph that saves other tensors.
     """
+    _patches.graph_order.note()
     torch._C._dynamo.eval_frame._set_lru_cache(False)
 
 

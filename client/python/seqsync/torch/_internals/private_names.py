@@ -393,6 +393,7 @@ MATCHED = {
     "torch._meta_registrations": "_grouped_mm",
     "torch.autograd.graph": "_input_metadata",
     "torch.distributed": "fsdp._fully_shard|_composable.fsdp",
+    "torch.distributed._composable.replicate": "_ReplicateState",
     "torch.distributed.ProcessGroup": "_allgather_base _get_backend _reduce_scatter_base",
     "torch.distributed.fsdp._fully_shard._fully_shard": "_is_fsdp_managed_module",
     "torch.distributed.fsdp._fully_shard._fsdp_param_group": "RegisterPostBackwardFunction",

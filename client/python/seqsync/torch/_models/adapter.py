@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterator
 import torch
 from torch import Tensor, nn
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.consistency import replicas
 from seqsync.torch._core.consistency.handshakes import Intent

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.errors import warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.gpu import unlike_gpus

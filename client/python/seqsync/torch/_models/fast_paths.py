@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from seqsync._patches import patched
+from seqsync import _patches
 from seqsync.errors import warn
 from seqsync.torch._internals import compat, dynamo
 from seqsync.torch._models import compiled_layers, hooks, wrap
@@ -79,7 +79,8 @@ def as_in_one_process(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping
         return _run(module, None, forward, args, kwargs)
     if type(module).forward is kind.forward:
         return _run(module, kind.forward, forward, args, kwargs)
-    with patched(kind, "forward", functools.partialmethod(_from_subclass, kind.forward)):
+    method = functools.partialmethod(_from_subclass, kind.forward)
+    with _patches.attention_modules.replaced(method, of=kind):
         return (yield args, kwargs)
 
 

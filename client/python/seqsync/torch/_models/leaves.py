@@ -8,26 +8,23 @@ during the backward pass, and runs a pass of its own through it.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from seqsync import _patches
+from seqsync._patching import TemporaryPatch
 from seqsync.torch._core.averaging import owners
 
 
-def before_each_pass(notice: Callable[[Tensor], None]) -> _patches.Patch:
+def before_each_pass(notice: Callable[[Tensor], None]) -> TemporaryPatch:
     """Calls `notice` with each leaf that a backward pass is about to reach."""
-    original = torch.autograd.backward
 
-    @functools.wraps(original)
-    def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
+    def backward(original: Callable[..., None], tensors: Any, *args: Any, **kwargs: Any) -> None:
         for x in owners.upstream(tensors):
             if type(x) in (Tensor, nn.Parameter) and x.is_leaf and x.requires_grad:
                 notice(x)
         original(tensors, *args, **kwargs)
 
-    return _patches.autograd_backward(backward)
+    return _patches.autograd_backward.wrapped(backward)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._internals import compat

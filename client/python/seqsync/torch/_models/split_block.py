@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from torch import nn
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter import Adapter

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor, nn
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.errors import has_warned, warn
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat

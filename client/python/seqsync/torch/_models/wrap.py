@@ -26,7 +26,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from seqsync._patches import patched
+from seqsync import _patches
+from seqsync._patching import patched
 from seqsync.torch._internals import compat, dynamo
 from seqsync.torch._models import compiled_layers
 from seqsync.torch._models.counts import compiled_modules
@@ -57,6 +58,7 @@ def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
     wrappers = module.__dict__.setdefault("_seqsync_wrappers", [])
     if (wrapper, method) in wrappers:
         return
+    _patches.module_methods.note()
     wrappers.append((wrapper, method))
     if method == "forward":
         follow_class(module)

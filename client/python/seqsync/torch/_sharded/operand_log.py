@@ -49,7 +49,7 @@ _FRAMEWORKS = (
 )
 # Between the line that calls an operator and `OperandLog.run`, frames come from these modules.
 _PASSING = (
-    *("torch.", "seqsync._patches", "seqsync.torch._sharded.dispatch"),
+    *("torch.", "seqsync._patches", "seqsync._patching", "seqsync.torch._sharded.dispatch"),
     *("seqsync.torch._sharded.tensor", "seqsync.torch._sharded.interop.custom"),
     *("seqsync.torch._sharded.interop.functions", "seqsync.torch._sharded.interop.xformers"),
     *("seqsync.torch._sharded.reporting.observer", "seqsync.torch._sharded.operand_log"),

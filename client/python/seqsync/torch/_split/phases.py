@@ -227,7 +227,17 @@ def is_busy() -> bool:
     return of_thread(*BUSY) is not None
 
 
-def as_part_of_pass(work: Callable[..., Any]) -> Callable[..., Any]:
+def start_thread(original: Any, thread: threading.Thread) -> None:
+    if of_thread(*PASSES):
+        vars(thread)["run"] = _as_part_of_pass(thread.run)
+    original(thread)
+
+
+def submit_task(original: Any, pool: object, task: Any, /, *args: Any, **kwargs: Any) -> Any:
+    return original(pool, _as_part_of_pass(task), *args, **kwargs)
+
+
+def _as_part_of_pass(work: Callable[..., Any]) -> Callable[..., Any]:
     """Returns `work` for another thread. If a pass hands it on, it takes part in that call."""
     call = of_thread(*PASSES)
     if call is None:

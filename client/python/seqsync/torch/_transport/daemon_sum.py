@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from seqsync import _c, _run_job
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync._session import Session
 from seqsync.errors import Error
 

@@ -108,10 +108,10 @@ def equalize_rng(group: Group, device: torch.device) -> None:
 def watch_optimizers() -> None:
     """Has every optimizer that steps recorded."""
 
-    def count(optimizer: Optimizer, *_: object) -> None:
+    def count(optimizer: Optimizer) -> None:
         _optimizers[optimizer] = _optimizers.get(optimizer, 0) + 1
 
-    _patches.global_optimizer_hook(count)
+    _patches.after_optimizer_step(count)
 
 
 def optimizer_steps() -> int:

@@ -81,7 +81,7 @@ def turns(
 def _scaled_turns(rotation: Rotation, batch: B) -> Iterator[B]:
     _after_early_exit.close()
     try:
-        with _patches.autograd_engine(functools.partial(_run_backward, rotation)):
+        with _patches.autograd_engine.wrapped(functools.partial(_run_backward, rotation)):
             yield from rotation.turns(batch)
     except GeneratorExit:  # Python would ignore an exception here
         if (rotation.index or rotation.passes) and not rotation.is_complete:

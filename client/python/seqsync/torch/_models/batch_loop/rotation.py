@@ -21,7 +21,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.gpu import unlike_gpus

@@ -57,8 +57,8 @@ def with_several_passes(models: list[nn.Module]) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for wrapper in {layer for model in models for layer in layers_of(model)}:
             optimizer = wrapper.optimizer if is_engine(wrapper) else None
-            if hasattr(optimizer, "gradient_accumulation_steps"):
-                stack.enter_context(_patches.deepspeed_accumulation(optimizer))
+            if getattr(optimizer, "gradient_accumulation_steps", None) == 1:
+                stack.enter_context(_patches.deepspeed_accumulation.replaced(2, of=optimizer))
         yield
 
 
@@ -74,5 +74,6 @@ def accumulating(models: list[nn.Module]) -> Iterator[None]:
                 if not wrapper.static_graph:  # whose first backward pass must average
                     stack.enter_context(wrapper.no_sync())
             elif is_engine(wrapper):
-                stack.enter_context(_patches.deepspeed_boundary(wrapper))
+                methods = lambda: False, lambda *_, **__: None  # no boundary, and no step
+                stack.enter_context(_patches.deepspeed_boundary.replaced(*methods, of=wrapper))
         yield

@@ -27,7 +27,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core.averaging import ddp_order
 from seqsync.torch._core.structure import tensors_of

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import tensors_of

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.torch._internals.compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.transformers import padding, script_code, sources

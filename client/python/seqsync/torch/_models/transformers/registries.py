@@ -51,7 +51,7 @@ def replace(
         if function and _is_known_eager(function):
             name = python_module.__name__
             new = functools.partial(_attend_or_trace, attend, "eager", name, function)
-            stack.enter_context(_patches.eager_attention(python_module, new))
+            stack.enter_context(_patches.eager_attention.replaced(new, of=python_module))
 
 
 def is_replaced(kind: str, namespace: dict[str, Any]) -> bool:

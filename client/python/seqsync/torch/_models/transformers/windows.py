@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.errors import warn
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import as_arguments, by_name

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, fx
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.torch._internals import compat, symbolic
 from seqsync.torch._internals.symbolic import NotLocal
 from seqsync.torch._sharded.call import SplitCall, running

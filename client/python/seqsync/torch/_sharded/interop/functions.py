@@ -57,7 +57,7 @@ def install() -> None:
 
     This changes nothing for code that has no sharded tensor and runs outside a split call.
     """
-    _patches.function_apply(apply)
+    _patches.function_apply.replace(classmethod(apply))
     _patches.apply_aliases(lambda cls: table.rule_of(cls) or known.is_checkpoint(cls))
     _patches.checkpoint_frames(checkpoints.Recomputed, compat.raw_apply)
     if not compat.GUARDS_STORAGE:

@@ -14,6 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from seqsync import _patches
+from seqsync._patching import TemporaryPatch
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.semantics import foreign
@@ -42,7 +43,7 @@ def _set_data(x: Tensor, value: Tensor) -> None:
         _DATA.__set__(x, full_tensor(value))
 
 
-def watching_plain_tensors() -> _patches.Patch:
+def watching_plain_tensors() -> TemporaryPatch:
     return _patches.tensor_methods(_WATCHED_DATA, register_hook, retain_grad)
 
 

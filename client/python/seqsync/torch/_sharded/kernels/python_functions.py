@@ -18,6 +18,7 @@ from types import FunctionType, ModuleType
 import torch
 
 from seqsync import _patches
+from seqsync._patching import after_import
 from seqsync.torch._internals import compat, dynamo_nodes
 from seqsync.torch._sharded.interop import functions
 from seqsync.torch._sharded.kernels import table
@@ -42,7 +43,7 @@ def install() -> None:
 def _watch_imports() -> None:
     """A model may import its kernel in `forward`."""
     for package in _PACKAGES:
-        _patches.after_import(package, lambda module: _patch_libraries())
+        after_import(package, lambda module: _patch_libraries())
 
 
 @functools.lru_cache(1)

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import dispatch
 from seqsync.torch._sharded.call import source_line

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import functools
 import weakref
+from collections.abc import Callable
 from typing import Any, Protocol
 
 import torch.distributed as dist
@@ -105,11 +106,12 @@ def _uses_gloo(ddp: Any) -> bool:
 
 @functools.cache
 def _install() -> None:
-    _patches.ddp_builtin_hooks(_detach)
+    _patches.ddp_builtin_hooks.wrap(_detach)
 
 
-def _detach(reducer: object) -> None:
+def _detach(register: Callable[..., None], reducer: object, *args: Any, **kwargs: Any) -> None:
     for ddp in list(_groups):
         if ddp.reducer is reducer:
             compat.set_group_of_reducer(reducer, ddp.process_group)
             del _groups[ddp]
+    register(reducer, *args, **kwargs)

@@ -135,7 +135,8 @@ class Fsdp1Reducer(Reducer):
 @functools.cache
 def _install() -> None:
     """Has a rank let the others go before a unit gathers. Inside that, no turn could run."""
-    _patches.fsdp1_gathers(_before_forward, _summoning, compat.outside_graphs)
+    _patches.fsdp1_forward(_before_forward, compat.outside_graphs)
+    _patches.fsdp1_summons.wrap(_summoning)
     adapter.before_parallelize.add(functools.partial(fsdp1.set_accepted, is_accepted=False))
 
 

@@ -125,7 +125,7 @@ def at_leaves(change: Callable[[Tensor, Tensor], Tensor | None]) -> Iterator[Non
                 add_hook(node, leaf)
         return original(roots, *args, **kwargs)
 
-    with hooks, _patches.autograd_engine(run):
+    with hooks, _patches.autograd_engine.wrapped(run):
         yield
 
 

@@ -18,10 +18,9 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node, get_gradient_edge
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
-from torch.distributed.algorithms.join import Join
 
 from seqsync import _patches
-from seqsync._patches import patched
+from seqsync._patching import TemporaryPatch, calling_first, patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.batch_loop import wrappers
@@ -226,7 +225,10 @@ class DdpReducer(Reducer):
             return work
 
         self.has_joined_ranks = False
-        with _patches.ddp_forward(ddp, Join, end_forward, count_ranks):
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(_patches.ddp_forward.wrapped(end_forward, of=ddp))
+            if compat.is_ddp_in_join(ddp):
+                stack.enter_context(_patches.ddp_join.wrapped(count_ranks))
             yield
 
     def begin(self, outside: dict[Node, Tensor]) -> None:
@@ -376,17 +378,17 @@ class DeepSpeedReducer(Reducer):
 
     def backward(self, loss: Tensor, is_last: bool) -> None:
         engine: Any = self._engine()
-        _patches.deepspeed_timers(engine)
+        _patches.deepspeed_timers.replace([], of=engine.engine_timers)
         with wrappers.with_several_passes([engine]):
             if self._has_bucket:  # a weight may be in one bucket only once
                 self._has_bucket = False
                 with wrappers.accumulating([engine]):
                     engine.allreduce_gradients()
-            ending: _patches.Patch
+            ending: TemporaryPatch
             if not is_last or (self._outside and not self._ends_itself):
                 ending = wrappers.accumulating([engine])
             else:
-                ending = _patches.deepspeed_reduction(engine, self._ends_itself)
+                ending = _patches.deepspeed_reduction.replaced(self._ends_itself, of=engine)
             with ending:
                 engine.backward(loss)
         self.before_return()
@@ -404,7 +406,7 @@ class ColossalReducer(Reducer):
     def backward(self, loss: Tensor, is_last: bool) -> None:
         optimizer: Any = self._optimizer()
         # The ranks that are still in their call have not entered the script's `no_sync`.
-        with patched(optimizer, "require_grad_sync", True):
+        with _patches.reduction_option(optimizer, "require_grad_sync", True):
             optimizer.backward_by_grad(loss, torch.ones_like(loss))
 
 
@@ -414,7 +416,8 @@ def _release_before_clearing(optimizer: object) -> None:
     Such an optimizer keeps the gradients of the earlier turns where they cannot be hidden.
     """
     if optimizer is not None:
-        _patches.zero_grad(optimizer, lambda: holding.release("optimizer.zero_grad()"))
+        release = calling_first(lambda: holding.release("optimizer.zero_grad()"))
+        _patches.zero_grad.wrap(release, of=optimizer)
 
 
 def _check_ranks(wrapper: str, ranks: int, world_size: int) -> None:
@@ -444,5 +447,5 @@ class FsdpOptions:
         """Puts the saved options in force for the duration of the block."""
         with contextlib.ExitStack() as stack:
             for group, name, value in self._values:
-                stack.enter_context(patched(group, name, value))
+                stack.enter_context(_patches.reduction_option(group, name, value))
             yield

@@ -36,4 +36,4 @@ def install(optimizer: Any) -> None:
         sums[position].add_(p.grad)
         p.grad.data = p.grad.new_zeros(()).expand(p.grad.shape)
 
-    _patches.deepspeed_partition(optimizer, keep)
+    _patches.deepspeed_partition.wrap(keep, of=optimizer)

@@ -6,11 +6,15 @@ owner still needs those. The sizes of the shards also change with each batch.
 
 from __future__ import annotations
 
+import copy
 import functools
+from collections.abc import Callable
+from typing import Any
 
 import torch
 
 from seqsync import _patches
+from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 from seqsync.torch._split.model.watched import WatchedModel
 
@@ -18,7 +22,15 @@ from seqsync.torch._split.model.watched import WatchedModel
 @functools.cache
 def install() -> None:
     """Patches the backend of `torch.compile` for the rest of the process."""
-    _patches.cuda_graphs(_are_allowed)
+    _patches.cuda_graphs.wrap(_compile)
+
+
+def _compile(original: Callable[..., Any], backend: Any, *args: Any, **kwargs: Any) -> Any:
+    option = "triton.cudagraphs"
+    if backend.config.get(option, compat.has_cuda_graphs_by_default()) and not _are_allowed():
+        backend = copy.copy(backend)
+        backend.config = backend.config | {option: False}
+    return original(backend, *args, **kwargs)
 
 
 def _are_allowed() -> bool:

@@ -14,8 +14,10 @@ from __future__ import annotations
 import functools
 import sys
 import weakref
+from collections.abc import Callable
 
 from seqsync import _patches
+from seqsync._patching import calling_first
 from seqsync.torch._core.consistency import handshakes
 from seqsync.torch._split import phases
 from seqsync.torch._split.model import watched
@@ -29,8 +31,14 @@ _seen: weakref.WeakKeyDictionary[WatchedModel, set[tuple[int, ...]]] = weakref.W
 @functools.cache
 def install() -> None:
     """Watches for the lines that free memory or build a model, for the rest of the process."""
-    _patches.memory_release(_collect)
+    _patches.memory_release.wrap(calling_first(_collect), _free_memory)
     _patches.new_modules(lambda _: _collect())
+
+
+def _free_memory(original: Callable[..., object], *args: object) -> object:
+    result = original(*args)  # in which accelerate lets go of its models
+    _collect()
+    return result
 
 
 def _collect() -> None:

@@ -36,7 +36,7 @@ _runs: list[VariableState] = []  # that of this process, once it has begun to lo
 def look_at(built: list[nn.Module], run: VariableState) -> None:
     """Prepares to find the models among the modules that the script has `built` lately."""
     if not _runs:
-        _patches.framework_methods(nn.Module, dict.fromkeys(["eval", "requires_grad_"], _freeze))
+        _patches.freezing.wrap(_freeze)
     _runs[:] = [run]
     note.install()
     offers.are_possible()  # another rank may offer a call before this one makes any

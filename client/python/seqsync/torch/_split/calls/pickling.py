@@ -32,7 +32,7 @@ _PREFIX = "_seqsync"  # of the attributes that seqsync adds
 @functools.cache
 def install() -> None:
     """Patches the pickling of modules for the rest of the process."""
-    _patches.module_pickling(_reduce_module, _reduce_weight)
+    _patches.module_pickling.wrap(_reduce_module, _reduce_weight)
 
 
 def strip(model: nn.Module) -> None:

@@ -34,19 +34,20 @@ from seqsync.torch._split.waiting import holding, signals
 def install() -> None:
     """Patches autograd, the optimizers and DDP's reducer for the rest of the process."""
     note.install()
-    _patches.script_backward(compat.uncompiled(_run_uncompiled, recursive=False))
+    _patches.script_backward.wrap(compat.uncompiled(_run_uncompiled, recursive=False))
     _patches.before_optimizer_step(_before_step, after_closure=True)
-    _patches.ddp_arming(torch.distributed.Reducer, _takes_over_arming)  # type: ignore[attr-defined]
+    _patches.ddp_arming.wrap(_arm)
 
 
-def _takes_over_arming(native: object) -> bool:
-    """Returns whether seqsync will arm this reducer of DDP later, in the script's place.
+def _arm(original: Callable[..., None], native: object, outputs: object) -> None:
+    """Arms this reducer of DDP, unless seqsync will do that later in the script's place.
 
     If it were armed now, DDP would average only the first turn of the coming backward pass.
     """
     awaiting = {call.model for call in phases.of_process(*phases.AWAITING_BACKWARD)}
     reducers = [model.reducer for model in watched.models() if model in awaiting]
-    return any(x.takes_over_arming(native) for x in reducers if isinstance(x, DdpReducer))
+    if not any(x.takes_over_arming(native) for x in reducers if isinstance(x, DdpReducer)):
+        original(native, outputs)
 
 
 def _run_uncompiled(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

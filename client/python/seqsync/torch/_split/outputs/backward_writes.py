@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from torch import Tensor
 from torch.utils.weak import TensorWeakRef, WeakIdKeyDictionary
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.outputs import LARGE_BYTES

@@ -40,8 +40,7 @@ class _GroupCounts:
         self.transferred_at: int | None = None  # `training.calls` at the latest send or receive
         self._thread = threading.local()
         collectives.watch(self._count)
-        transfers = dict.fromkeys(("send", "recv", "recv_anysource"), self._transfer)
-        _patches.framework_methods(torch.distributed.ProcessGroup, transfers)
+        _patches.transfers.wrap(self._transfer)
 
     def _count(self, arguments: tuple[object, ...]) -> None:
         name = compat.name_of_group(arguments)

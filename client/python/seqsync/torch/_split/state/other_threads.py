@@ -72,7 +72,7 @@ def noting(assignments: list[Assignment]) -> Iterator[None]:
 @functools.cache
 def watch_assignments() -> None:
     """Begins to watch all modules, which a script without other threads is spared."""
-    _patches.framework_methods(nn.Module, {"__setattr__": _assign})
+    _patches.module_assignments.wrap(_assign)
     compat.never_begins_graph(nn.Module.__setattr__)  # FSDP1 assigns weights between graphs
     os.register_at_fork(
         before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release

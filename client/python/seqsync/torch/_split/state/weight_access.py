@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from torch import Tensor, nn
 
-from seqsync import _patches
+from seqsync import _patches, _patching
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.consistency import differences
 from seqsync.torch._internals import compat
@@ -56,7 +56,7 @@ def _is_from_script(trusts_frameworks: bool = True) -> bool:
     changes a gradient, PyTorch's count of writes shows that (`stamps_of` in gradients.py).
     """
     frame = sys._getframe()
-    passing = __name__, _patches.__name__, compat.__name__
+    passing = __name__, _patches.__name__, _patching.__name__, compat.__name__
     while frame.f_back and frame.f_globals.get("__name__") in passing:
         frame = frame.f_back
     module_name = str(frame.f_globals.get("__name__"))

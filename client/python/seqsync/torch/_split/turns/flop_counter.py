@@ -29,7 +29,7 @@ _outer_names: weakref.WeakKeyDictionary[Any, set[str]] = weakref.WeakKeyDictiona
 @functools.cache
 def install() -> None:
     """Patches the counter's hooks for the rest of the process."""
-    _patches.module_tracker(_before_module, _after_module)
+    _patches.module_tracker.wrap(_before_module, _after_module)
 
 
 def _before_module(hook: Callable[..., None], tracker: Any, *args: Any) -> None:

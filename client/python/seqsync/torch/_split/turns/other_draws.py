@@ -27,6 +27,7 @@ import torch
 from seqsync import _patches
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
+from seqsync.torch._split.state import other_threads
 
 # PyTorch's other functions draw through these.
 _OPERATORS = """
@@ -107,9 +108,12 @@ def _digest(state: Any) -> int:
 
 @contextlib.contextmanager
 def diverted() -> Iterator[None]:
-    """Surrounds code that replaces the global streams, and that puts this rank's back."""
+    """Surrounds code that replaces the global streams, and that puts this rank's back.
+
+    A script without other threads is spared the patches. It cannot start one during the block.
+    """
     with contextlib.ExitStack() as stack:
-        for generator in _generators():
+        for generator in _generators() if other_threads.of_script() else ():
             generator.begin()
             stack.callback(generator.end)
         yield

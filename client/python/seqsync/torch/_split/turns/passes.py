@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.gpu.cudnn_plans import Choices

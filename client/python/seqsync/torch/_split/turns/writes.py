@@ -14,9 +14,9 @@ A compiler or a kernel library may write to its cache in any pass. That is no ob
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import logging
+import os
 import sys
 import traceback
 from collections.abc import Iterator
@@ -24,6 +24,7 @@ from types import FrameType
 from typing import Any
 
 from seqsync import _packages, _patches
+from seqsync._patching import calling_first
 from seqsync.torch._internals import private_names
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
@@ -60,23 +61,30 @@ def _handle(original: Any, logger: logging.Logger, record: logging.LogRecord) ->
 @contextlib.contextmanager
 def muted() -> Iterator[None]:
     """Surrounds a pass whose text another pass prints."""
-    with _patches.log_records(_handle):
+    with _patches.log_records.wrapped(_handle):
         original = sys.stdout
         stream = _Muted(original)
         if original is not None:
-            sys.stdout = stream
+            _patches.standard_output(stream)
         try:
             yield
         finally:
             stream.is_on = False
             if sys.stdout is stream:  # another thread may have redirected it
-                sys.stdout = original
+                _patches.standard_output(original)
 
 
 def stopping_at_files(only_appends: bool) -> contextlib.AbstractContextManager[None]:
     """Returns a block in which a pass stops before it opens a file for writing."""
     private_names.SAVES.check()
-    return _patches.file_writes(functools.partial(_stop, only_appends))
+
+    def open_file(original: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        if not isinstance(file, int) and file != os.devnull and set(mode) & set("wax+"):
+            _stop(only_appends, mode)
+        return original(file, mode, *args, **kwargs)
+
+    save = calling_first(lambda: _stop(only_appends, "w"))
+    return _patches.file_writes.wrapped(open_file, open_file, save, save)
 
 
 def _stop(only_appends: bool, mode: str) -> None:

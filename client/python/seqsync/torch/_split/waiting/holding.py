@@ -16,6 +16,7 @@ from typing import Any
 import torch
 
 from seqsync import _patches
+from seqsync._patching import calling_first
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.batch_loop import collectives
@@ -30,10 +31,10 @@ from seqsync.torch._split.waiting.obstacles import StoppedTurn
 def install() -> None:
     """Watches for the lines that need the other ranks, for the rest of the process."""
     _patches.before_optimizer_step(_before_step)
-    _patches.group_functions(lambda _: release("a change of the process groups"))
+    _patches.group_functions.wrap(calling_first(lambda: release("a change of the process groups")))
     # This runs before the jobs close, since their exit handler is older.
     atexit.register(release)
-    _patches.handed_work(phases.as_part_of_pass)
+    _patches.handed_work.wrap(phases.start_thread, phases.submit_task)
     collectives.watch(_before_collective)
 
 

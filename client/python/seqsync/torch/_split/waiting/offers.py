@@ -82,12 +82,16 @@ class _Offers:
         if self._thread is None and threading.main_thread().is_alive():
             self._thread = threading.Thread(target=self._run, name="seqsync offers", daemon=True)
             self._thread.start()
-            _patches.group_functions(self._note_end)
+            _patches.group_functions.wrap(self._change_group)
         return True
 
     def note_start(self) -> None:
         """Counts the start of a model's job, which waits for all ranks like a collective."""
         self._starts += 1
+
+    def _change_group(self, original: Any, group: object, *args: Any, **kwargs: Any) -> Any:
+        self._note_end(group)
+        return original(group, *args, **kwargs)
 
     def _note_end(self, group: object) -> None:
         """Tells the others if the default `group` ends, after which this rank comes to no call."""

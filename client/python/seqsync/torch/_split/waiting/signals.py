@@ -88,7 +88,7 @@ class _Signals:
             if callable(handler) and handler is not signal.default_int_handler:
                 self._replaced.add(number)
                 if not isinstance(handler, _Postponing):
-                    signal.signal(number, _Postponing(handler))
+                    _patches.postponed_handler(number, _Postponing(handler))
 
     def await_average(self, will_average: bool) -> None:
         """Extends the postponement to the average of all groups' gradients."""
@@ -172,7 +172,7 @@ class _Signals:
         while self._replaced and not self._steps:
             number = self._replaced.pop()
             if isinstance(present := signal.getsignal(number), _Postponing):
-                signal.signal(number, present.handler)
+                _patches.postponed_handler(number, present.handler)
         with contextlib.ExitStack() as handlers:  # all of them run, even if one raises
             for number, handler in reversed(pending.items()):
                 handlers.callback(handler, number, inspect.currentframe())

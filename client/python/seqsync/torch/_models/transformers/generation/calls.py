@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from transformers import Cache, PreTrainedModel
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.errors import Error, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import map_tensors

@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor, nn
 from transformers import PreTrainedModel, StoppingCriteriaList
 
-from seqsync._patches import patched
+from seqsync._patching import patched
 from seqsync.errors import Error
 from seqsync.torch._core import streams
 from seqsync.torch._core.consistency.handshakes import Intent
