@@ -13,36 +13,37 @@ import sys
 import sysconfig
 
 _TABLE = """
-package             frames  collectives  hooks  functions  objects  globals
-seqsync             x       x            x      x          x        x
-torch               x       x            -      x          x        x
-accelerate          x       x            x      x          x        x
-deepspeed           -       x            x      x          x        x
-transformers        -       x            x      x          -        x
-trl                 -       x            -      x          -        -
-peft                -       -            x      x          -        x
-diffusers           -       -            x      -          -        x
-timm                -       -            -      -          -        x
-torchvision         -       -            -      -          -        x
-numpy               -       -            -      x          -        x
-bitsandbytes        -       -            -      x          -        -
-kernels             -       -            -      x          -        -
-liger_kernel        -       -            -      x          -        -
-torchao             -       -            -      x          -        -
-typing_extensions   -       -            -      x          -        -
-lightning           x       -            -      -          x        x
-lightning_fabric    x       -            -      -          x        x
-pytorch_lightning   x       -            -      -          x        x
-lightning_utilities x       -            -      -          -        -
-torchmetrics        x       -            -      -          -        -
-triton              x       -            -      -          x        x
-datasets            -       -            -      -          x        x
-tokenizers          -       -            -      -          x        x
-wandb               -       -            -      -          x        x
-tqdm                x       -            -      -          x        x
-contextlib          x       -            -      -          -        -
-threading           x       -            -      -          -        -
-einops              x       -            -      -          -        -
+package             frames  collectives  hooks  functions  objects  globals  zero  outputs  callers
+seqsync             x       x            x      x          x        x        x     x        x
+torch               x       x            -      x          x        x        -     x        x
+accelerate          x       x            x      x          x        x        -     -        x
+deepspeed           -       x            x      x          x        x        x     x        -
+colossalai          -       -            -      -          -        -        x     x        -
+transformers        -       x            x      x          -        x        -     -        -
+trl                 -       x            -      x          -        -        -     -        -
+peft                -       -            x      x          -        x        -     -        -
+diffusers           -       -            x      -          -        x        -     -        -
+timm                -       -            -      -          -        x        -     -        -
+torchvision         -       -            -      -          -        x        -     -        -
+numpy               -       -            -      x          -        x        -     -        -
+bitsandbytes        -       -            -      x          -        -        -     -        -
+kernels             -       -            -      x          -        -        -     -        -
+liger_kernel        -       -            -      x          -        -        -     -        -
+torchao             -       -            -      x          -        -        -     -        -
+typing_extensions   -       -            -      x          -        -        -     -        -
+lightning           x       -            -      -          x        x        -     x        x
+lightning_fabric    x       -            -      -          x        x        -     x        -
+pytorch_lightning   x       -            -      -          x        x        -     -        -
+lightning_utilities x       -            -      -          -        -        -     -        -
+torchmetrics        x       -            -      -          -        -        -     -        -
+triton              x       -            -      -          x        x        -     -        -
+datasets            -       -            -      -          x        x        -     -        -
+tokenizers          -       -            -      -          x        x        -     -        -
+wandb               -       -            -      -          x        x        -     -        -
+tqdm                x       -            -      -          x        x        -     -        -
+contextlib          x       -            -      -          -        -        -     -        x
+threading           x       -            -      -          -        -        -     -        -
+einops              x       -            -      -          -        -        -     -        -
 """
 
 
@@ -63,6 +64,12 @@ KNOWN_FUNCTIONS = _marked("functions")
 PROCESS_OBJECTS = _marked("objects")
 # Their global variables are not watched for the writes of a call.
 UNWATCHED_GLOBALS = _marked("globals")
+# Under ZeRO, their hooks on weights only move gradients. Any other hook was chosen by the script.
+ZERO_HOOKS = tuple(f"{package}." for package in _marked("zero"))
+# Their hooks on outputs only start work before the backward pass, whatever the gradient is.
+OUTPUT_HOOKS = _marked("outputs")
+# A collective that they run belongs to their caller.
+COLLECTIVE_CALLERS = _marked("callers")
 
 
 def package_of(module_name: str) -> str:

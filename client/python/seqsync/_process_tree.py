@@ -11,6 +11,8 @@ import enum
 import os
 from typing import BinaryIO
 
+# By these, launchers tell a process its rank. The first that is set counts.
+RANK_VARIABLES = "SEQSYNC_RANK RANK OMPI_COMM_WORLD_RANK PMI_RANK PMIX_RANK SLURM_PROCID".split()
 _VARIABLE = "_SEQSYNC_PROCESS_TREE"
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from seqsync import _option_variables, _patches
 from seqsync._patching import TemporaryPatch, after_import
-from seqsync._process_tree import Flag, ProcessTree
+from seqsync._process_tree import RANK_VARIABLES, Flag, ProcessTree
 from seqsync.errors import Error, warn
 
 _SPLIT = "SEQSYNC_SPLIT"
@@ -29,14 +29,6 @@ _WHY_UNUSED = {
 _NEEDS_VARIABLE = (
     f"neither {_SPLIT} nor {_CP_SIZE} is set; a script that calls parallelize or turns passes "
     "keep_attention and tile_tokens to that call"
-)
-_RANK_VARIABLES = (
-    "SEQSYNC_RANK",
-    "RANK",
-    "OMPI_COMM_WORLD_RANK",
-    "PMI_RANK",
-    "PMIX_RANK",
-    "SLURM_PROCID",
 )
 
 
@@ -120,7 +112,7 @@ def _warn_if_unused(tree: ProcessTree, report: Callable[[], None]) -> None:
         tree.set(Flag.FAILED)
     if "torch" in sys.modules:  # Programs such as pip stay quiet in a shell that exports the value.
         tree.set(Flag.TORCH)
-    ranks = [os.environ[name] for name in _RANK_VARIABLES if name in os.environ]
+    ranks = [os.environ[name] for name in RANK_VARIABLES if name in os.environ]
     if ranks:
         tree.set(Flag.RANK_0 if ranks[0] == "0" else Flag.OTHER_RANK)
 

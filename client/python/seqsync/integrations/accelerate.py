@@ -67,7 +67,12 @@ def attach(accelerator: Any, model: nn.Module) -> None:
 
 
 def _schedulers_for_processes() -> list[LRScheduler]:
-    """The existing schedulers, if the script may have scaled their length by `num_processes`."""
+    """The existing schedulers, if the script may have scaled their length by `num_processes`.
+
+    Nothing records an earlier read of that value, so this goes by the names in the callers' code.
+    A wrong yes is an error with a remedy. Nothing catches a wrong no, which
+    docs/reference/differences.md lists.
+    """
     callers = (frame for frame, _ in traceback.walk_stack(None))
     scripts = (x for x in callers if not str(x.f_globals.get("__name__")).startswith("seqsync."))
     if not any("num_processes" in x.f_code.co_names for x in scripts):

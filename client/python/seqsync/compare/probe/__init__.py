@@ -23,9 +23,9 @@ import random
 from types import ModuleType
 
 from seqsync._patching import after_import
+from seqsync._process_tree import RANK_VARIABLES
 
 GUARD_VARIABLE = "_SEQSYNC_COMPARE_GUARD"  # names the guard's socket, if it has one
-_RANK_VARIABLES = "LOCAL_RANK", "RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"
 
 
 @functools.cache  # In a virtual environment, Python may run a .pth file twice.
@@ -42,7 +42,7 @@ def install() -> None:
 
 def _seed() -> int:
     """The ranks of a script that sets no seed draw different numbers, and so they do here."""
-    ranks = [os.environ.get(name, "") for name in _RANK_VARIABLES]
+    ranks = [os.environ.get(name, "") for name in ("LOCAL_RANK", *RANK_VARIABLES)]
     return next((int(rank) for rank in ranks if rank.isdecimal()), 0)
 
 

@@ -5,12 +5,13 @@ If PyTorch lacks one of the private attributes, the precision is the lowest in t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
+
+from seqsync._graphs import walk
 
 _WEIGHTS_MAX = 32
 _ELEMENTS_MAX = 4096  # that are read of each weight
@@ -25,7 +26,8 @@ class Graphs:
 
     def read(self, roots: Any, watches_weights: bool) -> None:
         weights = []
-        for node in _nodes(roots):
+        tensors = roots if isinstance(roots, list | tuple) else [roots]
+        for node in walk(x.grad_fn for x in tensors if isinstance(x, Tensor)):
             self.types.update(each.dtype for each in getattr(node, "_input_metadata", ()))
             # A custom function that has saved nothing is a hook, as those of FSDP2 and ZeRO are.
             if isinstance(node, BackwardCFunction) and getattr(node, "_raw_saved_tensors", True):
@@ -51,18 +53,6 @@ class Graphs:
     def forget_weights(self) -> None:
         self._weights = []
         self._sums = []
-
-
-def _nodes(roots: Any) -> Iterator[Any]:
-    tensors = roots if isinstance(roots, list | tuple) else [roots]
-    pending = [x.grad_fn for x in tensors if isinstance(x, Tensor)]
-    seen = set()
-    while pending:
-        node = pending.pop()
-        if node is not None and node not in seen:
-            seen.add(node)
-            yield node
-            pending += [following for following, _ in node.next_functions]
 
 
 def _sum(weight: Tensor) -> tuple[int, float] | None:

@@ -51,7 +51,10 @@ class TensorNames:
 
 
 def _names_in_process() -> dict[int, str]:
-    """Searches all modules, since an optimizer does not know to which ones its tensors belong."""
+    """Searches all modules, since an optimizer does not know to which ones its tensors belong.
+
+    A weight that this misses is compared all the same, without its name.
+    """
     modules = [x for x in gc.get_objects() if issubclass(type(x), nn.Module)]
     modules = [x for x in modules if "training" in vars(x)]  # Others have failed in `__init__`.
     inner = {id(child) for module in modules for child in nn.Module.children(module)}

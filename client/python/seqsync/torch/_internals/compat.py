@@ -969,6 +969,11 @@ def shut_down(backend: Any) -> None:
     (getattr(backend, "shutdown", None) or backend._shutdown)()
 
 
+def store_for(use: str) -> Any:
+    """The script's store, with keys that only this `use` of seqsync has."""
+    return torch.distributed.PrefixStore(f"seqsync/{use}", default_store())  # type: ignore[attr-defined]
+
+
 def default_store() -> Any:
     return torch.distributed.distributed_c10d._get_default_store()
 

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from seqsync._graphs import walk
 from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
@@ -293,12 +294,8 @@ def _check_own_gradients(
     model = call.context.module
     known = {id(x) for x in (*inputs, *model.parameters())}
     known.update(key for entry in compat.fsdp_parameters(module) for key in entry.ids)
-    seen = {None, *(x.grad_fn for x in inputs)}
-    while pending:
-        node = pending.pop()
-        if node in seen:
-            continue
-        seen.add(node)
+    earlier = {x.grad_fn for x in inputs}
+    for node in walk(pending, lambda node: node not in earlier):
         leaf = getattr(node, "variable", None)
         if leaf is not None and id(leaf) not in known and not fsdp1.is_managed(leaf):
             raise UnsupportedError(
@@ -306,7 +303,6 @@ def _check_own_gradients(
                 "outside the model, which would get only the gradient of those; pass it as an "
                 "argument, or make it a parameter of the model"
             )
-        pending += [earlier for earlier, _ in node.next_functions if earlier is not None]
     _checked_gradients.add(module)
 
 

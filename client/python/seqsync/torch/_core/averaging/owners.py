@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakIdKeyDictionary
 
+from seqsync._graphs import walk
 from seqsync._launching import launch
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.averaging import experts
@@ -148,17 +149,9 @@ def is_in_zero(parameters: list[nn.Parameter]) -> bool:
 def upstream(inputs: object) -> list[Tensor]:
     """Returns the tensors in `inputs`, and the leaves of the graphs that led to them."""
     found = list(tensors_of(inputs).values())
-    nodes = [x.grad_fn for x in found]
-    seen = set()
-    while nodes:
-        node = nodes.pop()
-        if node is None or node in seen:
-            continue
-        seen.add(node)
-        if hasattr(node, "variable"):  # the node accumulates the gradient of a leaf
-            found.append(node.variable)
-        nodes += [earlier for earlier, _ in node.next_functions]
-    return found
+    nodes = walk(x.grad_fn for x in found)
+    # A node with a `variable` accumulates the gradient of that leaf.
+    return found + [node.variable for node in nodes if hasattr(node, "variable")]
 
 
 def claim(parameters: Iterable[Tensor]) -> None:

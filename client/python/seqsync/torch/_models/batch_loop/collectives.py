@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from types import FrameType
 
-from seqsync import _patches
+from seqsync import _packages, _patches
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running
 
@@ -20,7 +20,6 @@ OF_FRAMEWORKS = (
     *("torch.distributed.fsdp", "torch.distributed._composable"),
     *("torch.distributed.tensor", "torch.distributed._tensor"),
 )
-_PASSING = "torch.", "seqsync.", "accelerate.", "lightning.", "contextlib"
 
 Notice = Callable[[tuple[object, ...]], None]
 
@@ -52,7 +51,7 @@ def line_of_script() -> str | None:
         module_name = str(frame.f_globals.get("__name__"))
         if module_name.startswith(OF_FRAMEWORKS):
             return None
-        if not module_name.startswith(_PASSING):
+        if _packages.package_of(module_name) not in _packages.COLLECTIVE_CALLERS:
             return f"{frame.f_code.co_filename}:{frame.f_lineno}"
         frame = frame.f_back
     return None

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
+from seqsync._graphs import walk
 from seqsync.torch._internals import compat
 from seqsync.torch._models import leaves
 from seqsync.torch._transport.group import register_hook
@@ -83,20 +84,10 @@ def _is_inside(node: Node, first_number: int) -> bool:
 
 def nodes_behind(roots: Iterable[Node | None], first_number: int) -> dict[Node, list[int]]:
     """Returns the nodes from `first_number` on that lead to `roots`, each with its edges out."""
-    found: dict[Node, list[int]] = {}
-    pending = [node for node in roots if node is not None and _is_inside(node, first_number)]
-    while pending:
-        node = pending.pop()
-        if node in found:
-            continue
-        found[node] = []
-        for edge, (earlier, _) in enumerate(node.next_functions):
-            if earlier is None:
-                continue
-            if _is_inside(earlier, first_number):
-                pending.append(earlier)
-            else:
-                found[node].append(edge)
+    found = {}
+    for node in walk(roots, lambda node: _is_inside(node, first_number)):
+        edges = enumerate(earlier for earlier, _ in node.next_functions)
+        found[node] = [i for i, x in edges if x is not None and not _is_inside(x, first_number)]
     return found
 
 

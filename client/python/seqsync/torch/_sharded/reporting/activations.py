@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import Node
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from seqsync._graphs import walk
 from seqsync.torch._core.attention import kept
 from seqsync.torch._core.averaging import owners
 from seqsync.torch._internals import compat
@@ -228,11 +229,4 @@ def storage_of(x: Tensor) -> StorageWeakRef | None:
 
 def _nodes(outputs: Iterable[Tensor], numbers: range) -> Iterator[Node]:
     """Yields the autograd nodes behind `outputs` whose sequence numbers are in `numbers`."""
-    pending = [x.grad_fn for x in outputs]
-    seen = set()
-    while pending:
-        node = pending.pop()
-        if node is not None and node not in seen and compat.node_number(node) in numbers:
-            seen.add(node)
-            pending += [earlier for earlier, _ in node.next_functions]
-            yield node
+    return walk((x.grad_fn for x in outputs), lambda node: compat.node_number(node) in numbers)

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import Node
 
 from seqsync import _patches
+from seqsync._graphs import walk
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 from seqsync.torch._split.state.weight_access import GradientUse
@@ -72,19 +73,7 @@ class Outputs:
 
 def nodes_of(roots: Iterable[Any]) -> set[Node]:
     """Returns all nodes that a backward pass from these tensors or gradient edges may run."""
-    return nodes_from(_node(x) for x in roots if not isinstance(x, Tensor) or x.requires_grad)
-
-
-def nodes_from(first: Iterable[Node | None]) -> set[Node]:
-    """Returns the nodes in `first`, and all nodes that a backward pass reaches from them."""
-    found = set()
-    pending = list(first)
-    while pending:
-        node = pending.pop()
-        if node is not None and node not in found:
-            found.add(node)
-            pending += [earlier for earlier, _ in node.next_functions]
-    return found
+    return set(walk(_node(x) for x in roots if not isinstance(x, Tensor) or x.requires_grad))
 
 
 def _node(x: Any) -> Any:

@@ -114,7 +114,7 @@ class SumQueue:
     def _connect(self, token: int) -> None:
         """Opens the Gloo group, and returns once no rank's turn can ask for shared memory."""
         # A restarted run may find the old store.
-        store = dist.PrefixStore(f"seqsync/sums/{token}", compat.default_store())  # type: ignore[attr-defined]
+        store = compat.store_for(f"sums/{token}")
         self._first_pass_ended.wait(_FIRST_PASS_SECONDS)
         self._gloo = dist.ProcessGroupGloo(store, self._rank, self._size, self._timeout)
 

@@ -20,12 +20,12 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from seqsync import _packages
 from seqsync.torch._internals import compat
 from seqsync.torch._models.hooks import is_of_script
 from seqsync.torch._split.backward import parking
 from seqsync.torch._split.backward.parking import ParkedGradients
 
-_ZERO = "seqsync.", "deepspeed.", "colossalai."  # any other function was chosen by the script
 _with_kept_gradient = WeakIdKeyDictionary()  # the weights whose hooks have left them one; a set
 
 
@@ -50,13 +50,15 @@ def find(weights: Iterable[Tensor], with_nodes: bool) -> list[HookedWeight]:
 def on_gradients(module: nn.Module) -> list[object]:
     """Returns the functions that the script has given to `register_hook` of a weight."""
     hooks = (hook for p in module.parameters() for hook in compat.hooks_of(p))
-    return [hook for hook in hooks if is_of_script(hook, _ZERO)]
+    return [hook for hook in hooks if is_of_script(hook, _packages.ZERO_HOOKS)]
 
 
 def obstacle_in_zero(module: nn.Module) -> str | None:
     """Returns the reason if a hook reads `.grad`, of which a turn has only this rank's part."""
     for name, p in module.named_parameters() if torch.is_grad_enabled() else ():
-        if any(is_of_script(hook, _ZERO) for hook in compat.hooks_after_accumulation(p)):
+        if any(
+            is_of_script(hook, _packages.ZERO_HOOKS) for hook in compat.hooks_after_accumulation(p)
+        ):
             return f"under ZeRO, the hook on {name} would see partial gradients; use register_hook"
     return None
 

@@ -6,7 +6,7 @@ The files:
     delivery.py         leaves large ones in their shards or on the host, until they are read
     route.py            moves one of those to its owner, and its gradient back
     lazy.py             is the tensor that the script has in its place
-    methods.py          handles the methods that are no operators, for that tensor and for logits
+    methods.py          has the base class of that tensor and of logits
     aliases.py          lets results share their memory as in the plain run
     backward_writes.py  repeats on the script's tensors what a backward pass writes
     caches.py           stands in for a KV cache that nobody has asked for

@@ -17,16 +17,13 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.autograd.graph import GradientEdge
 
+from seqsync import _packages
+from seqsync._graphs import walk
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.rules.gradients import gradient_tap
 from seqsync.torch._sharded.tensor import Sharded
-from seqsync.torch._split.backward import gradients
 from seqsync.torch._transport.group import Group
-
-# Their hooks only start work before the backward pass, whatever the gradient is.
-_FRAMEWORKS = "torch.", "seqsync.", "deepspeed.", "colossalai.", "lightning.", "lightning_fabric."
-
 
 # It takes a function, and calls that with an output's gradient in the turn's backward pass.
 GradientTap = Callable[[Callable[[Tensor], None]], object]
@@ -54,10 +51,14 @@ def find_inner(tensors: Sequence[Tensor]) -> list[bool]:
     nodes = [x.grad_fn for x in tensors]
     if sum(node is not None for node in nodes) < 2:
         return [False] * len(nodes)
-    earlier = gradients.nodes_from(
-        each for node in nodes if node is not None for each, _ in node.next_functions
-    )
+    edges = (edge for node in nodes if node is not None for edge in node.next_functions)
+    earlier = set(walk(node for node, _ in edges))
     return [node in earlier for node in nodes]
+
+
+def _package_of(hook: object) -> str:
+    function = getattr(hook, "func", hook)  # of a partial
+    return _packages.package_of(str(getattr(function, "__module__", "")))
 
 
 def _stands_for(wanted: object, x: Tensor) -> bool:
@@ -110,9 +111,7 @@ class InnerOutputs:
             uses = [
                 f"the hook {getattr(hook, '__qualname__', hook)}"
                 for hook in hooks.values()
-                if not str(getattr(getattr(hook, "func", hook), "__module__", "")).startswith(
-                    _FRAMEWORKS
-                )
+                if _package_of(hook) not in _packages.OUTPUT_HOOKS
             ]
             if x is not None and x.retains_grad and position in self._with_tap:
                 self._earlier[position] = x.grad

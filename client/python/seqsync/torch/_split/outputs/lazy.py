@@ -1,11 +1,9 @@
 """Defines a tensor whose values are elsewhere, in shards or in host memory, until they are read.
 
-    states = model(x).hidden_states     # none has memory on the GPU
-    states[3][0].detach().float().cpu() # nor does this need any
-    states[-1].mean()                   # loads that one
-    states[-1].mul_(2)                  # gives it memory of its own, for good
-
-It works below autograd, so its graph, hooks and views are those of a plain tensor.
+states = model(x).hidden_states     # none has memory on the GPU
+states[3][0].detach().float().cpu() # nor does this need any
+states[-1].mean()                   # loads that one
+states[-1].mul_(2)                  # gives it memory of its own, for good
 """
 
 from __future__ import annotations
@@ -23,7 +21,14 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models.sending.packing import SentLate
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.tensor import Uncomputed, full_tensor
-from seqsync.torch._split.outputs.methods import READ_MEMORY, RUN_BACKWARD, name_of, run_backward
+from seqsync.torch._split.outputs.methods import (
+    READ_MEMORY,
+    RUN_BACKWARD,
+    WithoutMemory,
+    name_of,
+    run_backward,
+    view_like,
+)
 
 aten = torch.ops.aten
 HOST = torch.device("cpu")
@@ -67,10 +72,10 @@ class _Memory:
     direct_uses: int = 0  # after each, something may have written to them unseen
 
 
-class LazyTensor(Uncomputed, SentLate):
+class LazyTensor(WithoutMemory, SentLate):
     """Stands for a tensor that has no memory on its device yet."""
 
-    geometry: Tensor  # a meta tensor with the same shape, strides, offset and type
+    no_memory = _NO_MEMORY
     memory: _Memory
     copy: Tensor | None = None  # of a view, which spares loading all the memory until a write
 
@@ -78,16 +83,10 @@ class LazyTensor(Uncomputed, SentLate):
     def of(source: Source, geometry: Tensor, device: torch.device) -> LazyTensor:
         return _make(_Memory(source, geometry.numel()), geometry, device)
 
-    def computed(self) -> Tensor:
-        self._own_values()
-        with torch.inference_mode(self.is_inference()), torch.enable_grad():
-            view: Tensor = aten.alias(self)
-        return view
-
     def untyped_storage(self) -> torch.UntypedStorage:
         """Runs no operator once it has memory, since a compiler asks the base of each view."""
         values = self.memory.values
-        return (values if isinstance(values, Tensor) else self._own_values()).untyped_storage()
+        return (values if isinstance(values, Tensor) else self.stored()).untyped_storage()
 
     def snapshot(self) -> Source:
         """Returns its present values, with the strides of its clone."""
@@ -106,14 +105,14 @@ class LazyTensor(Uncomputed, SentLate):
     def _read(self, device: torch.device) -> Tensor:
         values = self.memory.values
         if isinstance(values, Tensor):
-            return _view(values, self.geometry)
+            return view_like(values, self.geometry)
         if isinstance(self.copy, LazyTensor):
             return self.copy._read(device)
         if self.copy is not None:
             return computed(self.copy).to(device)
-        return _view(_load(values, device), self.geometry)
+        return view_like(_load(values, device), self.geometry)
 
-    def _own_values(self) -> Tensor:
+    def stored(self, reader: str = "") -> Tensor:
         """Returns values that may be written. The first call copies them for all views."""
         memory = self.memory
         memory.direct_uses += 1
@@ -124,8 +123,7 @@ class LazyTensor(Uncomputed, SentLate):
                 torch.cuda.current_stream(self.device).synchronize()
         return self._read(self.device)
 
-    def _become(self, value: Tensor) -> None:
-        """Takes the memory and the shape of `value`, and keeps its place in autograd's graph."""
+    def become(self, value: Tensor) -> None:
         memory = _Memory(value, value.numel())
         with compat.without_subclasses(), torch.inference_mode(self.is_inference()):
             self.data = _make(memory, value, value.device)
@@ -143,15 +141,13 @@ class LazyTensor(Uncomputed, SentLate):
         name = name_of(func)
         is_method = bool(args) and isinstance(args[0], LazyTensor)
         if is_method and name == "data=":
-            return args[0]._become(full_tensor(computed(args[1])).detach())
+            return args[0].become(full_tensor(computed(args[1])).detach())
         if is_method and name == "contiguous" and not args[0].is_contiguous(**kwargs):
             with compat.without_subclasses():  # a copy needs only the values of this view
                 return computed(func(*args, **kwargs))
         if is_method and (name in READ_MEMORY or name in _GIVE_PLAIN):
             x, *rest = args
-            plain = x.computed()
-            if x.is_leaf and name not in _GIVE_PLAIN:  # only a leaf can be copied
-                plain = plain.detach().requires_grad_(x.requires_grad)
+            plain = x.computed() if name in _GIVE_PLAIN else x.for_method(name)
             return func(plain, *rest, **kwargs)
         if any(kind not in (LazyTensor, Tensor) for kind in types):  # whose rules need plain ones
             args, kwargs = compat.tree_map_only(LazyTensor, computed, (args, kwargs))
@@ -194,16 +190,7 @@ def _assigned_data(x: Tensor, value: Tensor) -> Tensor:
 
 
 def _make(memory: _Memory, geometry: Tensor, device: torch.device) -> LazyTensor:
-    x: LazyTensor = compat.make_wrapper_subclass(
-        LazyTensor,
-        geometry.shape,
-        strides=geometry.stride(),
-        storage_offset=geometry.storage_offset(),
-        dtype=geometry.dtype,
-        device=device,
-    )
-    compat.forbid_storage(x, _NO_MEMORY)
-    x.geometry = geometry
+    x = LazyTensor.like(geometry, device)
     x.memory = memory
     return x
 
@@ -214,14 +201,10 @@ def _load(source: Source, device: torch.device) -> Tensor:
         return operand_log.paused(lambda: source.read(device))
 
 
-def _view(values: Tensor, geometry: Tensor) -> Tensor:
-    return values.as_strided(geometry.shape, geometry.stride(), geometry.storage_offset())
-
-
 def _convert(
     source: Source, geometry: Tensor, options: dict[str, Any], device: torch.device
 ) -> Tensor:
-    result: Tensor = _view(source.read(device), geometry).to(**options, copy=True)
+    result: Tensor = view_like(source.read(device), geometry).to(**options, copy=True)
     return result
 
 
@@ -302,16 +285,14 @@ def _run(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     written = compat.written_arguments(operator, args, kwargs)
     for x in written if only_reads else compat.tree_leaves((args, kwargs)):
         if isinstance(x, LazyTensor):
-            x._own_values()
+            x.stored()
     values, options = compat.tree_map_only(LazyTensor, lambda x: x._read(x.device), (args, kwargs))
     result = operator(*values, **options)
     if aliased := _aliased_by(result, (args, kwargs), (values, options)):
         for x in aliased:
-            x._own_values()
+            x.stored()
         return _run(operator, args, kwargs)
-    for x, value in zip(written, compat.written_arguments(operator, values, options), strict=True):
-        if isinstance(x, LazyTensor) and not value.is_set_to(x._own_values()):  # as by `squeeze_`
-            x._become(value)
+    LazyTensor.follow_writes(operator, (args, kwargs), (values, options))
     return result
 
 

@@ -255,7 +255,7 @@ def _must_give_way(own: _Open, other: _Open) -> bool:
 def _store() -> Any:
     """Returns the script's store. torchrun may keep its contents over a restart."""
     attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-    return dist.PrefixStore(f"seqsync/offers/{attempt}", compat.default_store())  # type: ignore[attr-defined]
+    return compat.store_for(f"offers/{attempt}")
 
 
 _offers = _Offers()

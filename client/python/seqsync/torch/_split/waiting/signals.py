@@ -41,8 +41,8 @@ WAIT_SECONDS = 30.0  # for the script to get from its call to `backward()`
 _AVERAGE_SECONDS = 600.0  # for it to get to an average, through any number of calls
 
 # The keys in the script's store
-_BEGUN_STEP = "seqsync signals/step"
-_GIVEN_UP_AT = "seqsync signals/given up"  # when a rank has last run its handlers at a deadline
+_BEGUN_STEP = "step"
+_GIVEN_UP_AT = "given up"  # when a rank has last run its handlers at a deadline
 
 # Profilers, loaders and terminals use the others, and need them at once.
 _SIGNALS = sorted(
@@ -192,13 +192,13 @@ def _watch_optimizers() -> None:
 def _post(key: str, value: float) -> None:
     with contextlib.suppress(RuntimeError):  # The same signal may have ended the store's process.
         if dist.is_initialized():
-            compat.default_store().set(key, str(value))
+            compat.store_for("signals").set(key, str(value))
 
 
 def _posted(key: str) -> float:
     with contextlib.suppress(RuntimeError):
-        if dist.is_initialized() and compat.default_store().check([key]):
-            return float(compat.default_store().get(key))
+        if dist.is_initialized():
+            return float(compat.store_for("signals").compare_set(key, "", "0"))
     return 0
 
 

@@ -146,9 +146,6 @@ _head: Callable[..., Tensor] = compat.raw_apply(_Head)
 class OwnLogits(TermTensor, UncomputedLogits):
     """Stands for deferred logits, or for the deferred result of an operator on them."""
 
-    def computed(self) -> Tensor:
-        return computed(self)
-
     @compat.uncompiled
     def apply_in_blocks(self, function: type, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         return reductions.apply_kernel(function, args, kwargs)
@@ -208,10 +205,7 @@ def _run_method(
 ) -> Any:
     """Handles the methods that are no operators. `NotImplemented` lets PyTorch run them on `x`."""
     if name in READ_MEMORY:
-        plain = x.plain(name)
-        if x.is_leaf:  # only a leaf can be copied
-            plain = plain.detach().requires_grad_(x.requires_grad)
-        return func(plain, *rest, **kwargs)
+        return func(x.for_method(name), *rest, **kwargs)
     if name == "data=":
         x.stored("an assignment to .data")
         return x.become(computed(rest[0]).detach())
@@ -256,8 +250,5 @@ def _run_whole(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> An
 
     values, options = compat.tree_map_only(OwnLogits, values_of, (args, kwargs))
     result = operator(*values, **options)
-    written = compat.written_arguments(operator, args, kwargs)
-    for x, value in zip(written, compat.written_arguments(operator, values, options), strict=True):
-        if isinstance(x, OwnLogits) and not value.is_set_to(x.stored(name)):  # as by `squeeze_`
-            x.become(value)
+    OwnLogits.follow_writes(operator, (args, kwargs), (values, options))
     return result

@@ -1,7 +1,7 @@
 """Defines a tensor that has a term in place of its values, and the two ways to read it.
 
-`plain` computes all values and keeps them. `reduce` runs a function on blocks of rows, and again in
-the backward pass.
+`stored` computes all values and keeps them. `reduce` runs a function on blocks of rows, and again
+in the backward pass.
 
 Such a tensor has the autograd graph of the plain run, so hooks, views and writes mean what they do
 there. Usually no gradient flows through that graph: `reduce` sends it straight to the operands of
@@ -31,6 +31,7 @@ from seqsync.torch._split.outputs.logits.terms import (
     Term,
     TermOperand,
 )
+from seqsync.torch._split.outputs.methods import WithoutMemory, view_like
 
 LARGE_BYTES = 16 << 20  # of logits that get a warning if they are computed whole
 
@@ -54,11 +55,11 @@ class _Memory:
     writes: list[tuple[Term, Tensor]] = dataclasses.field(default_factory=list)
 
 
-class TermTensor(Tensor):
+class TermTensor(WithoutMemory):
     """Keeps a term in place of its values. Its subclass `OwnLogits` handles the operators."""
 
+    no_memory = _NO_MEMORY
     term: Term
-    geometry: Tensor  # a meta tensor with the same shape, strides, offset and type
     memory: _Memory
     known_writes: int  # how many of the writes to `memory` its term includes
 
@@ -69,18 +70,9 @@ class TermTensor(Tensor):
         """Returns the tensor that `term` describes, as a view if it has a `base`."""
         is_inference = torch.is_inference_mode_enabled() if base is None else base.is_inference()
         with torch.inference_mode(is_inference):
-            x: TermTensor = compat.make_wrapper_subclass(
-                cls,
-                geometry.shape,
-                strides=geometry.stride(),
-                storage_offset=geometry.storage_offset(),
-                dtype=geometry.dtype,
-                device=device,
-            )
-        compat.forbid_storage(x, _NO_MEMORY)
+            x = cls.like(geometry, device)
         term.tensor = term.tensor or weakref.ref(x)
         x.term = term
-        x.geometry = geometry
         x.memory = _Memory(term, geometry) if base is None else base.memory
         x.known_writes = 0 if base is None else base.known_writes
         return x
@@ -93,23 +85,14 @@ class TermTensor(Tensor):
         self.known_writes += 1
 
     def stored(self, reader: str) -> Tensor:
-        """Returns the values without autograd. The first call computes them for all views."""
         memory = self.memory
         if memory.whole is None:
             self.warn_of(reader)
             with torch.inference_mode(False), torch.no_grad():
                 memory.whole = _whole(memory, self.device)
-        return _view_like(memory.whole, self.geometry)
-
-    def plain(self, reader: str) -> Tensor:
-        """Returns a view that is a plain tensor, and has a gradient in any mode."""
-        self.stored(reader)
-        with torch.inference_mode(self.is_inference()), torch.enable_grad():
-            view: Tensor = torch.ops.aten.alias(self)
-        return view
+        return view_like(memory.whole, self.geometry)
 
     def become(self, value: Tensor) -> None:
-        """Takes the memory and the shape of `value`, and keeps its place in autograd's graph."""
         with compat.without_subclasses():
             self.data = self.of(self.term, value, value.device, self)
         self.geometry = value
@@ -147,17 +130,13 @@ def is_deferred(x: object) -> bool:
     return is_uncomputed(x) and x.known_writes == len(x.memory.writes)
 
 
-def _view_like(whole: Tensor, geometry: Tensor) -> Tensor:
-    return whole.as_strided(geometry.shape, geometry.stride(), geometry.storage_offset())
-
-
 def _whole(memory: _Memory, device: torch.device) -> Tensor:
     base = memory.geometry
     whole = torch.empty_strided(base.shape, base.stride(), dtype=base.dtype, device=device)
     # Of several writes to one view, only the last counts.
     layers = {id(x): (term, x) for term, x in [(memory.term, base), *memory.writes]}
     for term, geometry in layers.values():
-        view = _view_like(whole, geometry)
+        view = view_like(whole, geometry)
         for index in terms.blocks([term], terms.row_shape(view.shape, term.axis).numel(), device):
             table, coordinates = terms.locate(view, view.shape, term.axis, index)
             table[coordinates] = RowBlock().rows(term, index)
@@ -166,7 +145,7 @@ def _whole(memory: _Memory, device: torch.device) -> Tensor:
 
 def as_plain(x: Tensor, reader: str) -> Tensor:
     """Returns `x` as a plain tensor. `reader` names the use that needs one, for a warning."""
-    return x.plain(reader) if isinstance(x, TermTensor) else x
+    return x.computed(reader) if isinstance(x, TermTensor) else x
 
 
 def reduce(function: Reduction, x: TermTensor, *others: Tensor) -> list[Tensor]:
