@@ -507,7 +507,7 @@ def original_function(namespace: object, name: str, original: Function) -> Tempo
 _random_wrappers: dict[str, list[Function]] = {}  # by the name of an operator
 
 
-@installs(_THREADS, "torch:*seed *_rng_state torch.random:*seed *_rng_state")
+@installs(_THREADS, "torch:*seed *rng_state torch.random:*seed *rng_state")
 def generator_functions(wrappers: Mapping[str, Function]) -> None:
     """Lets other threads seed and save this rank's own stream during a turn.
 
@@ -814,7 +814,7 @@ def registry_entry(registry: Any, name: str, function: Function) -> TemporaryPat
 @installs(
     _START,
     "transformers.trainer:Trainer.__init_subclass__ *:*.train *.evaluate *.predict "
-    "*.get_*_dataloader *.compute_ref*_log_probs",
+    "*.get_*dataloader *.compute_ref*log_probs",
 )
 def trainer_methods(module: ModuleType, before_use: Callable[[Any], Any]) -> None:
     """Finds a Trainer before it runs or builds a data loader, also for `SEQSYNC_CP_SIZE`.

@@ -71,7 +71,7 @@ def follow_checkpoints(model: nn.Module) -> None:
         _patches.checkpoint_aliases(model.modules())
 
 
-def apply(cls: type[Function], *args: object, **kwargs: object) -> object:
+def apply(cls: type[Function], /, *args: object, **kwargs: object) -> object:
     """Replaces `torch.autograd.Function.apply`."""
     is_own = str(cls.__module__).startswith("seqsync.")
     if not is_own and any(isinstance(x, Uncomputed) for x in args):  # a kernel needs their memory
