@@ -59,6 +59,15 @@ static void peer_on_heard(void *ctx, uint32_t node)
                                         .peer = {.node = node, .text = ""}});
 }
 
+static void peer_on_pong(void *ctx, uint32_t node)
+{
+    struct driver *driver = ctx;
+
+    driver_feed(driver, &(struct event){.kind = EVENT_PEER_PONG,
+                                        .now_ns = driver_now(driver),
+                                        .peer = {.node = node, .text = ""}});
+}
+
 static void peer_on_lost(void *ctx, uint32_t node, const char *how)
 {
     struct driver *driver = ctx;
@@ -117,6 +126,7 @@ static void peer_on_message(void *ctx, uint32_t node, const Seqsync__Peer__PeerM
 
 const struct peer_port_ops driver_peer_ops = {.on_up = peer_on_up,
                                               .on_heard = peer_on_heard,
+                                              .on_pong = peer_on_pong,
                                               .on_lost = peer_on_lost,
                                               .on_message = peer_on_message};
 

@@ -343,6 +343,33 @@ static void case_d45_killed_workers_leave_no_memory(void **state)
     }
 }
 
+static int start_2_with_long_silence(void **state)
+{
+    const struct cluster_options options = {
+        .nodes = 2, .step_timeout = "1h", .peer_silence = "120s"};
+    (void)state;
+
+    cluster_start(&cluster, &options);
+    return 0;
+}
+
+/* Only the answers to the coordinator's pings can refuse it before the join timeout of 20 s. */
+static void a_duplicate_of_an_idle_rank_is_refused(void **state)
+{
+    static const char *const argv[] = {"scenario_worker", "5", "idle", "0", "1", NULL};
+    (void)state;
+
+    cluster_run(&cluster, "twice", argv, 1, (const uint32_t[]){1});
+    struct proc *first = cluster.workers[0];
+    assert_true(proc_wait_line(first, "rank 0 did idle", NULL, 20000));
+    cluster.worker_count = 0;
+    cluster_run(&cluster, "twice", argv, 1, (const uint32_t[]){0});
+    assert_true(proc_wait_line(cluster.workers[0], "has joined already", NULL, 15000));
+    assert_true(proc_is_running(first));
+    proc_free(first);
+    cluster_clear_workers(&cluster);
+}
+
 #define SCENARIOS                                                                                  \
     cmocka_unit_test(a_job_without_faults_succeeds),                                               \
         cmocka_unit_test(a_worker_that_is_killed_is_named_at_once),                                \
@@ -369,8 +396,10 @@ int main(void)
         cmocka_unit_test(case_s15_a_worker_that_never_contributes_is_named_at_the_deadline),
         cmocka_unit_test(ready_words_that_lie_disturb_nobody),
     };
+    const struct CMUnitTest joins[] = {cmocka_unit_test(a_duplicate_of_an_idle_rank_is_refused)};
 
-    return cmocka_run_group_tests_name("one node", one, start_1, stop) +
+    return cmocka_run_group_tests_name("joins", joins, start_2_with_long_silence, stop) +
+           cmocka_run_group_tests_name("one node", one, start_1, stop) +
            cmocka_run_group_tests_name("two nodes", two, start_2, stop) +
            cmocka_run_group_tests_name("deadlines on one node", late, start_1_with_deadline, stop) +
            cmocka_run_group_tests_name("deadlines on two nodes", late, start_2_with_deadline, stop);

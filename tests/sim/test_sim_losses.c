@@ -640,6 +640,113 @@ static void a_rank_that_is_taken_is_refused(void **state)
     sim_free(sim);
 }
 
+static const struct sim_script restarted = {
+    .job = "job", .world_size = 1, .steps = 1, .nodes = {2}};
+
+/* Starts a job whose only rank stays on @node and makes no calls. */
+static struct sim *start_idle(uint32_t node)
+{
+    static const struct sim_script idle = {
+        .job = "job", .world_size = 1, .steps = 1, .fault = {.kind = SIM_FAULT_HANG, .step = 1}};
+    struct sim *sim = sim_new(34, 3);
+
+    sim_start_rank_on(sim, &idle, 0, node);
+    sim_elapse_ms(sim, 200);
+    assert_int_equal(sim_outcome(sim, "job", 0)->state, SIM_HUNG);
+    return sim;
+}
+
+static void a_restart_may_overtake_the_leave_of_the_old_rank(void **state)
+{
+    (void)state;
+    for (uint32_t variant = 0; variant < 4; variant++) {
+        struct sim *sim = start_idle(1);
+        sim_break(sim, 1, 0, 500);
+        if (variant < 2) {
+            sim_feed(sim, 1,
+                     &(struct event){.kind = EVENT_WORKER_LEAVE,
+                                     .worker.worker = sim_worker(sim, "job", 0)});
+        }
+        sim_kill_rank(sim, "job", 0);
+        sim_elapse_ms(sim, 10);
+        sim_start_rank_on(sim, &restarted, 0, variant % 2 == 0 ? 0 : 2);
+        assert_true(sim_run(sim));
+        assert_int_equal(sim_outcome(sim, "job", 0)->state, SIM_DONE);
+        sim_free(sim);
+    }
+}
+
+static void a_restart_may_overtake_a_leave_at_the_coordinator(void **state)
+{
+    struct sim *sim = start_idle(0);
+    struct event leave = {.kind = EVENT_WORKER_LEAVE, .worker.worker = sim_worker(sim, "job", 0)};
+
+    (void)state;
+    sim_break(sim, 0, 2, 100);
+    sim_start(sim, &restarted);
+    sim_elapse_ms(sim, 20);
+    sim_feed(sim, 0, &leave);
+    assert_true(sim_run(sim));
+    assert_int_equal(sim_outcome(sim, "job", 0)->state, SIM_DONE);
+    sim_free(sim);
+}
+
+static void a_duplicate_does_not_wait_for_an_idle_job(void **state)
+{
+    (void)state;
+    for (uint32_t node = 0; node < 2; node++) {
+        struct sim *sim = start_idle(node);
+        sim_start(sim, &restarted);
+        sim_elapse_ms(sim, 20);
+        expect_end(sim, 0, SEQSYNC_ERR_DUPLICATE, 20,
+                   node == 0 ? "already, on node-a" : "already, on node-b");
+        sim_free(sim);
+    }
+}
+
+static void a_duplicate_is_refused_if_the_old_node_does_not_answer(void **state)
+{
+    (void)state;
+    for (uint32_t join_ms = 0; join_ms <= 300; join_ms += 300) {
+        const uint32_t bound_ms = join_ms != 0 ? join_ms : SIM_SILENCE_MS;
+        struct sim_script script = restarted;
+        struct sim *sim = start_idle(1);
+        script.join_timeout_ms = join_ms;
+        sim_break(sim, 0, 1, 2 * SIM_SILENCE_MS);
+        sim_start(sim, &script);
+        for (uint32_t ms = 0; ms <= bound_ms; ms += 100) { /* the node keeps its job */
+            sim_feed(sim, 1, &(struct event){.kind = EVENT_PEER_HEARD, .peer.node = 0});
+            sim_feed(sim, 0, &(struct event){.kind = EVENT_PEER_HEARD, .peer.node = 1});
+            sim_elapse_ms(sim, 100);
+        }
+        expect_end(sim, 0, SEQSYNC_ERR_DUPLICATE, bound_ms + 20, "already, on node-b");
+        sim_free(sim);
+    }
+}
+
+/* The first job may have one rank of each run. It ends before any ping is answered, and the other
+ * two ranks must still not form a second job. */
+static void two_short_runs_of_one_name_get_an_error(void **state)
+{
+    const struct sim_script script = {.job = "job", .world_size = 2, .steps = 20, .think_us = 1000};
+    struct sim *sim = sim_new(35, 2);
+
+    (void)state;
+    sim_elapse_ms(sim, 100);
+    sim_start(sim, &script);
+    sim_elapse_ms(sim, 5);
+    const struct sim_outcome *first = sim_outcome(sim, "job", 0);
+    sim_break(sim, 0, 1, 1000);
+    sim_start_rank_on(sim, &script, 0, 1);
+    sim_start_rank_on(sim, &script, 1, 1);
+    sim_elapse_ms(sim, 900);
+    assert_int_equal(first->state, SIM_DONE);
+    assert_true(sim_run(sim));
+    expect_end(sim, 0, SEQSYNC_ERR_DUPLICATE, 1000, "already, on node-a");
+    expect_end(sim, 1, SEQSYNC_ERR_DUPLICATE, 1000, "already, on node-a");
+    sim_free(sim);
+}
+
 static void a_rank_that_waits_is_not_taken_twice(void **state)
 {
     struct sim_script script = longest;
@@ -988,6 +1095,11 @@ int main(void)
         cmocka_unit_test(a_worker_may_come_back_before_the_job_is_formed),
         cmocka_unit_test(a_lost_node_only_loses_its_joins),
         cmocka_unit_test(a_rank_that_is_taken_is_refused),
+        cmocka_unit_test(a_restart_may_overtake_the_leave_of_the_old_rank),
+        cmocka_unit_test(a_restart_may_overtake_a_leave_at_the_coordinator),
+        cmocka_unit_test(a_duplicate_does_not_wait_for_an_idle_job),
+        cmocka_unit_test(a_duplicate_is_refused_if_the_old_node_does_not_answer),
+        cmocka_unit_test(two_short_runs_of_one_name_get_an_error),
         cmocka_unit_test(a_rank_that_waits_is_not_taken_twice),
         cmocka_unit_test(another_world_size_or_policy_is_refused),
         cmocka_unit_test(a_worker_of_another_user_is_refused),

@@ -1,7 +1,6 @@
 #include "tests/support/cluster.h"
 
 #include <dirent.h>
-#include <jansson.h>
 #include <libgen.h>
 #include <signal.h>
 #include <stdarg.h>
@@ -279,35 +278,6 @@ static struct proc *worker_start(struct cluster *cluster, const char *job, const
                                              .show = getenv("SEQSYNC_TEST_SHOW") != NULL});
 }
 
-struct name_wanted {
-    struct cluster *cluster;
-    const char *job;
-};
-
-/* Whether the first node, which coordinates, shows no running job of that name. */
-static bool name_is_free(void *ctx)
-{
-    static const char *const args[] = {"jobs", "--json", NULL};
-    const struct name_wanted *wanted = ctx;
-    char *out = NULL;
-    bool is_running = false;
-
-    (void)cluster_ctl(wanted->cluster, 0, args, &out);
-    json_t *root = json_loads(out, 0, NULL); /* NULL if the test has ended that daemon */
-    json_t *jobs = json_object_get(root, "jobs");
-    for (size_t i = 0; i < json_array_size(jobs); i++) {
-        const char *name, *state;
-        if (json_unpack(json_array_get(jobs, i), "{s:s, s:s}", "name", &name, "state", &state) !=
-            0) {
-            die("seqctl shows a job without a name or a state");
-        }
-        is_running |= strcmp(name, wanted->job) == 0 && strcmp(state, "running") == 0;
-    }
-    json_decref(root);
-    free(out);
-    return !is_running;
-}
-
 void cluster_run(struct cluster *cluster, const char *job, const char *const *argv,
                  uint32_t world_size, const uint32_t *rank_nodes)
 {
@@ -315,12 +285,6 @@ void cluster_run(struct cluster *cluster, const char *job, const char *const *ar
 
     if (world_size > CLUSTER_WORKERS_MAX || cluster->worker_count != 0) {
         die("too many workers, or the last job's are still there");
-    }
-    /* A rank on a new node is refused until the coordinator hears that it has left the old one. */
-    const bool ranks_move =
-        memcmp(cluster->worker_nodes, rank_nodes, world_size * sizeof(*rank_nodes)) != 0;
-    if (ranks_move && !proc_wait_until(name_is_free, &(struct name_wanted){cluster, job}, 20000)) {
-        die("the last job of this name has not ended");
     }
     for (uint32_t rank = 0; rank < world_size; rank++) {
         const uint32_t node = rank_nodes[rank];

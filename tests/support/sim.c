@@ -426,6 +426,8 @@ static void deliver_link(struct sim_node *node, struct sim_item *item)
     peer_event(node, EVENT_PEER_HEARD, item->from, "");
     if (item->kind == ITEM_PING) {
         link_push(sim, sim_item_new(ITEM_PONG, item->from), node->index);
+    } else if (item->kind == ITEM_PONG) {
+        peer_event(node, EVENT_PEER_PONG, item->from, "");
     } else if (item->kind == ITEM_MESSAGE) {
         node->traffic.heard++;
         sim_step(node,

@@ -203,6 +203,9 @@ static void take_in(struct engine *engine, struct engine_job *job, uint32_t node
     }
     const int r = gather_add(gather, message->sequence, message->member, digest, message->skip);
     assert(r == 0);
+    if (message->kind != GATHER_LEAVE && message->kind != GATHER_PLAN) {
+        forming_rank_active(engine, job->name, message->member);
+    }
     if (message->kind == GATHER_LEAVE) {
         rank_set_add(&conduct->left, message->member);
         if (meeting_misses(engine, job, message->member)) {

@@ -778,6 +778,9 @@ void engine_step(struct engine *engine, const struct event *event, struct action
     case EVENT_PEER_LOST:
         on_peer(engine, event);
         break;
+    case EVENT_PEER_PONG:
+        forming_pong(engine, event->peer.node);
+        break;
     case EVENT_MESSAGE:
         on_message(engine, event->message.node, event->message.message);
         break;

@@ -9,6 +9,10 @@
 #include <stdio.h>
 #include <stdlib.h>
 
+/* Round trips before a contested join is refused. One is too few: a daemon may answer a ping before
+ * it reads its workers' sockets, and reports a worker's death one loop iteration after that. */
+#define CONTEST_PONGS 4
+
 struct forming *forming_find(struct engine *engine, const char *name)
 {
     for (uint32_t i = 0; i < engine->slots; i++) {
@@ -94,7 +98,7 @@ static int forming_open(struct engine *engine, const struct message_join *join,
         forming->nonfinite = join->nonfinite;
         forming->uid = join->uid;
         forming->min_ranks = join->min_ranks;
-        forming->quorum_ns = forming->regroup_ns = UINT64_MAX;
+        forming->quorum_ns = forming->regroup_ns = forming->contest_ns = UINT64_MAX;
         forming->since_ns = engine->now_ns;
         forming->join_timeout_ms = join->join_timeout_ms;
         snprintf(forming->name, sizeof(forming->name), "%s", join->job);
@@ -118,6 +122,12 @@ static bool has_gone(const struct engine_job *running, uint32_t rank, uint32_t n
             (join->min_ranks == 0 && running->world_size != join->world_size));
 }
 
+static bool holds_rank(const struct engine_job *running, uint32_t rank)
+{
+    return running != NULL && rank < running->world_size && engine_job_is_live(running) &&
+           !running->conduct->ending && !rank_set_has(&running->conduct->left, rank);
+}
+
 /* The node of a living worker that is the rank of the job that @node wants to join, or -1. */
 static int32_t taken_by(const struct engine_job *running, const struct forming *forming,
                         uint32_t node, const struct message_join *join)
@@ -132,8 +142,7 @@ static int32_t taken_by(const struct engine_job *running, const struct forming *
         (forming->min_ranks == 0 || forming->rank_nodes[seat] != node)) {
         return forming->rank_nodes[seat];
     }
-    if (rank != UINT32_MAX && engine_job_is_live(running) && !running->conduct->ending &&
-        !rank_set_has(&running->conduct->left, rank) && !has_gone(running, rank, node, join)) {
+    if (holds_rank(running, rank) && !has_gone(running, rank, node, join)) {
         return running->rank_nodes[rank];
     }
     return -1;
@@ -147,6 +156,38 @@ static uint32_t joined_on(const struct forming *forming, uint32_t node)
         count += forming->rank_nodes[rank] == node;
     }
     return count;
+}
+
+/* Whether the join may wait although its rank is taken. Elastic workers retry by themselves. */
+static bool may_contest(const struct engine *engine, const struct engine_job *running,
+                        const struct forming *forming, uint32_t node,
+                        const struct message_join *join)
+{
+    if (!holds_rank(running, join->rank) || running->min_ranks != 0 || join->min_ranks != 0 ||
+        running->uid != join->uid || taken_by(NULL, forming, node, join) >= 0) {
+        return false;
+    }
+    const uint32_t old_node = running->rank_nodes[join->rank];
+    return old_node != node && liveness_is_up(&engine->liveness, old_node);
+}
+
+/* The node to ping for a contested join. If the old worker is the coordinator's own, round trips to
+ * the new node give this daemon the time to read the leave. */
+static uint32_t contest_peer(const struct engine *engine, const struct engine_job *running,
+                             const struct forming *forming, uint32_t rank)
+{
+    return running->rank_nodes[rank] != engine->config.node ? running->rank_nodes[rank]
+                                                            : forming->rank_nodes[rank];
+}
+
+static void refuse_duplicate(struct engine *engine, const struct engine_job *running, uint32_t rank,
+                             uint32_t node, uint64_t ticket)
+{
+    struct job_end end;
+
+    fail_join_duplicate(&end, running->name, rank, (int32_t)node,
+                        engine->config.node_names[running->rank_nodes[rank]]);
+    refuse(engine, node, ticket, &end);
 }
 
 /* Whether the join fits those before it; fills @ret if not. */
@@ -169,7 +210,7 @@ static bool join_fits(struct engine *engine, const struct forming *forming, uint
         fail_join_stranger(ret, join->job, join->rank, (int32_t)node, join->uid);
         return false;
     }
-    if (taken >= 0) {
+    if (taken >= 0 && !may_contest(engine, running, forming, node, join)) {
         fail_join_duplicate(ret, join->job, join->rank, (int32_t)node,
                             engine->config.node_names[taken]);
         return false;
@@ -331,6 +372,26 @@ static void forming_take_timeouts(struct engine *engine, struct forming *forming
     }
 }
 
+/* Checks the join, and opens *@forming for the first one. Fills @ret if the join is refused. */
+static bool forming_admit(struct engine *engine, struct forming **forming, uint32_t node,
+                          uint64_t ticket, const struct message_join *join, struct job_end *ret)
+{
+    if (!join_fits(engine, *forming, node, ticket, join, ret)) {
+        return false;
+    }
+    const int r = *forming == NULL ? forming_open(engine, join, forming) : 0;
+    if (r < 0) {
+        fail_join_memory(ret, join->job, join->rank, (int32_t)engine->config.node,
+                         engine->config.node_names[engine->config.node]);
+    } else if (r > 0) {
+        fail_join_capacity(ret, join->job, join->rank, (int32_t)node,
+                           r == FORMING_FULL
+                               ? "as many jobs as the daemons allow are running or being formed"
+                               : "its user has as many jobs as one user may have");
+    }
+    return r == 0;
+}
+
 void forming_join(struct engine *engine, uint32_t node, uint64_t ticket,
                   const struct message_join *join)
 {
@@ -346,22 +407,14 @@ void forming_join(struct engine *engine, uint32_t node, uint64_t ticket,
         engine_drop(engine, "a join with a rank that its world size does not have");
         return;
     }
-    if (!join_fits(engine, forming, node, ticket, join, &end)) {
-        refuse(engine, node, ticket, &end);
-        return;
-    }
-    const int r = forming == NULL ? forming_open(engine, join, &forming) : 0;
-    if (r < 0) {
-        fail_join_memory(&end, join->job, join->rank, (int32_t)engine->config.node,
-                         engine->config.node_names[engine->config.node]);
-    } else if (r > 0) {
-        fail_join_capacity(&end, join->job, join->rank, (int32_t)node,
-                           r == FORMING_FULL
-                               ? "as many jobs as the daemons allow are running or being formed"
-                               : "its user has as many jobs as one user may have");
-    }
-    if (r != 0) {
-        refuse(engine, node, ticket, &end);
+    const struct engine_job *running = engine_running(engine, join->job);
+    const bool contested = may_contest(engine, running, forming, node, join);
+    if (!forming_admit(engine, &forming, node, ticket, join, &end)) {
+        if (contested) {
+            refuse_duplicate(engine, running, join->rank, node, ticket);
+        } else {
+            refuse(engine, node, ticket, &end);
+        }
         return;
     }
     forming->joined += forming->rank_nodes[join->rank] == FORMING_ABSENT;
@@ -374,8 +427,98 @@ void forming_join(struct engine *engine, uint32_t node, uint64_t ticket,
     if (join->generation > forming->generation) {
         forming->generation = join->generation;
     }
+    if (contested) {
+        forming->pongs_due[join->rank] = CONTEST_PONGS;
+        forming->contest_ns = engine_earlier(
+            forming->contest_ns, engine_after(engine->now_ns, engine->config.peer_silence_ns));
+        outbox_action(&engine->out, ACTION_PING)->ping.node =
+            contest_peer(engine, running, forming, join->rank);
+    } else {
+        forming->pongs_due[join->rank] = 0;
+    }
     forming_take_timeouts(engine, forming, node, join);
     forming_propose(engine, forming);
+}
+
+/* ---- contested joins ---- */
+
+static bool is_contested(const struct engine_job *running, const struct forming *forming,
+                         uint32_t rank)
+{
+    return forming->pongs_due[rank] > 0 && forming->rank_nodes[rank] != FORMING_ABSENT &&
+           holds_rank(running, rank);
+}
+
+/* Refuses the join of @rank if it is contested. Frees @forming if no other is left. */
+static void contest_refuse(struct engine *engine, struct forming *forming, uint32_t rank)
+{
+    const struct engine_job *running = engine_running(engine, forming->name);
+
+    if (!is_contested(running, forming, rank)) {
+        return;
+    }
+    refuse_duplicate(engine, running, rank, forming->rank_nodes[rank], forming->tickets[rank]);
+    forming->rank_nodes[rank] = FORMING_ABSENT;
+    if (--forming->joined == 0) {
+        forming_free(forming);
+    }
+}
+
+/* Returns whether a join of @forming needs another answer of @node. */
+static bool contest_count_pong(struct engine *engine, struct forming *forming, uint32_t node)
+{
+    const struct engine_job *running = engine_running(engine, forming->name);
+    bool again = false, others = false;
+
+    for (uint32_t rank = 0; rank < forming->world_size; rank++) {
+        if (!is_contested(running, forming, rank)) {
+            continue;
+        }
+        if (contest_peer(engine, running, forming, rank) != node) {
+            others = true;
+        } else if (forming->pongs_due[rank] > 1) {
+            forming->pongs_due[rank]--;
+            again = true;
+        } else {
+            contest_refuse(engine, forming, rank);
+        }
+    }
+    if (!again && !others) {
+        forming->contest_ns = UINT64_MAX;
+    }
+    return again;
+}
+
+void forming_pong(struct engine *engine, uint32_t node)
+{
+    bool again = false;
+
+    for (uint32_t i = 0; i < engine->slots; i++) {
+        struct forming *forming = &engine->formings.items[i];
+        if (forming->used && !forming->deposed && forming->contest_ns != UINT64_MAX) {
+            again |= contest_count_pong(engine, forming, node);
+        }
+    }
+    if (again) {
+        outbox_action(&engine->out, ACTION_PING)->ping.node = node;
+    }
+}
+
+void forming_rank_active(struct engine *engine, const char *job, uint32_t rank)
+{
+    struct forming *forming = forming_find(engine, job);
+
+    if (forming != NULL) {
+        contest_refuse(engine, forming, rank);
+    }
+}
+
+static void contest_expire(struct engine *engine, struct forming *forming)
+{
+    forming->contest_ns = UINT64_MAX;
+    for (uint32_t rank = 0; rank < forming->world_size; rank++) {
+        contest_refuse(engine, forming, rank);
+    }
 }
 
 /* ---- what happens around it ---- */
@@ -481,6 +624,7 @@ uint64_t forming_deadline_ns(const struct engine *engine)
         if (forming->used && !forming->proposed) {
             deadline = engine_earlier(deadline, deadline_ns(engine, forming));
             deadline = engine_earlier(deadline, forming->regroup_ns);
+            deadline = engine_earlier(deadline, forming->contest_ns);
         }
     }
     return deadline;
@@ -520,6 +664,11 @@ void forming_tick(struct engine *engine)
         struct forming *forming = &engine->formings.items[i];
         if (!forming->used || forming->proposed) {
             continue;
+        }
+        if (!forming->deposed && forming->contest_ns != UINT64_MAX &&
+            engine->now_ns >= engine_earlier(forming->contest_ns, deadline_ns(engine, forming))) {
+            contest_expire(engine, forming);
+            return;
         }
         if (engine->now_ns >= deadline_ns(engine, forming)) {
             forming_expire(engine, forming);

@@ -1,6 +1,12 @@
 /*
  * Jobs that are being formed, at the conductor: which ranks have joined from which node. When all
  * are there, and no earlier job of that name lives, the job is proposed.
+ *
+ * A join is contested if the running job of that name has its rank on another node. It is either a
+ * duplicate, or a restart that has overtaken the old worker's leave. The coordinator pings the old
+ * node, whose answers arrive after any leave that it has sent, and refuses the join if the rank is
+ * still taken then. It must not simply wait for the job's end: if two runs of one name have mixed
+ * their ranks, the remaining ranks would form a second job, and neither run would get an error.
  */
 #ifndef SEQSYNC_CORE_FORMING_H
 #define SEQSYNC_CORE_FORMING_H
@@ -27,6 +33,9 @@ struct forming {
     uint64_t tickets[SEQSYNC_RANKS_MAX];    /* of the joining node */
     bool deposed; /* of an earlier term: its workers are refused at the next tick */
 
+    uint8_t pongs_due[SEQSYNC_RANKS_MAX]; /* until a contested join is refused; 0 = not contested */
+    uint64_t contest_ns;                  /* deadline of the contested joins; UINT64_MAX = none */
+
     /* Of an elastic job, whose ranks here are seats; see regroup.h. */
     uint32_t min_ranks;
     struct rank_set survivors;
@@ -49,6 +58,12 @@ struct forming *forming_find(struct engine *engine, const char *name);
 /* A worker of @node (possibly this one) is there, or went away. */
 void forming_join(struct engine *engine, uint32_t node, uint64_t ticket,
                   const struct message_join *join);
+
+/* Counts an answer of @node to a ping against the contested joins that wait for it. */
+void forming_pong(struct engine *engine, uint32_t node);
+
+/* Refuses a contested join for @rank, because that rank of the running @job has made a call. */
+void forming_rank_active(struct engine *engine, const char *job, uint32_t rank);
 
 /* A node is lost, with all who joined there. */
 void forming_peer_lost(struct engine *engine, uint32_t node);

@@ -194,6 +194,7 @@ enum event_kind {
     EVENT_WORKER_LOST, /* EOF, exit, or a violation of the wire contract */
     EVENT_PEER_UP,     /* a Hello arrived that fits the config */
     EVENT_PEER_HEARD,  /* any valid message */
+    EVENT_PEER_PONG,   /* the answer to a ping, after its HEARD */
     EVENT_PEER_LOST,   /* shut down, gone, a new incarnation, or a violation */
     EVENT_MESSAGE,
     EVENT_COMMITTED, /* an entry of the control log */
@@ -332,7 +333,7 @@ struct event {
         struct {
             uint32_t node;
             const char *text; /* LOST: how */
-        } peer;               /* UP, HEARD, LOST */
+        } peer;               /* UP, HEARD, PONG, LOST */
         struct {
             uint32_t node;
             const struct message *message;

@@ -427,6 +427,9 @@ static void peer_take_pong(struct peer *peer, const Seqsync__Peer__Pong *pong)
     if (peer->ping_ns != 0 && pong->sent_ns == peer->ping_ns) {
         peer->rtt_ns = loop_now_ns() - peer->ping_ns;
         peer->ping_ns = 0;
+        if (peer->port->config.ops.on_pong != NULL) {
+            peer->port->config.ops.on_pong(peer->port->config.ctx, peer->node);
+        }
     }
 }
 

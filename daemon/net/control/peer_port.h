@@ -52,6 +52,7 @@ struct peer_port_ops {
     void (*on_lost)(void *ctx, uint32_t node, const char *how); /* only after on_up */
     /* Anything but Hello, Ping, Pong. Borrowed for the call. A Bye is followed by on_lost. */
     void (*on_message)(void *ctx, uint32_t node, const Seqsync__Peer__PeerMessage *message);
+    void (*on_pong)(void *ctx, uint32_t node); /* the latest ping is answered; may be NULL */
 };
 
 struct peer_port_config {

@@ -484,9 +484,9 @@ static void feed_transfer(struct hostile *h)
 static void feed_peer(struct hostile *h)
 {
     static const enum event_kind kinds[] = {EVENT_PEER_UP, EVENT_PEER_HEARD, EVENT_PEER_HEARD,
-                                            EVENT_PEER_LOST};
+                                            EVENT_PEER_PONG, EVENT_PEER_LOST};
 
-    feed(h, (struct event){.kind = kinds[draw(h, 4)], .peer = {.node = 1, .text = "reset"}});
+    feed(h, (struct event){.kind = kinds[draw(h, 5)], .peer = {.node = 1, .text = "reset"}});
 }
 
 static void feed_tick(struct hostile *h)

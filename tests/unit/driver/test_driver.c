@@ -940,7 +940,7 @@ static void open_peer(struct driver_fixture *d)
         .cluster_digest =
             peer_port_digest(2, driver->names, driver->endpoints, driver->bulk_endpoints),
         .handshake_ms = 5000,
-        .ops = {peer_on_up, peer_on_heard, peer_on_lost, peer_on_message},
+        .ops = {peer_on_up, peer_on_heard, peer_on_lost, peer_on_message, NULL},
         .ctx = d};
     assert_int_equal(peer_port_open(&config, &d->peer, text, sizeof(text)), 0);
     while (!d->peer_up || !peer_port_is_up(driver->peer_port, 1)) {

@@ -165,7 +165,7 @@ struct node *fixture_configure(struct fixture *f, uint32_t i, uint32_t count)
         .incarnation = ++f->incarnations,
         .cluster_digest = 77,
         .handshake_ms = 2000,
-        .ops = {on_up, on_heard, on_lost, on_message},
+        .ops = {on_up, on_heard, on_lost, on_message, NULL},
         .ctx = node,
     };
     return node;
