@@ -16,7 +16,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 360 # the costly tests of a commit that changes all folders
     strategy:
       fail-fast: false
       matrix:
@@ -27,6 +27,7 @@ jobs:
           - cpu asan tsan valgrind fuzz
           - package
     env:
+      SEQSYNC_TEST_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
       UV_CACHE_DIR: .cache/uv # on the mount of the environments, so that uv links instead of copying
     container:
       image: debian:12

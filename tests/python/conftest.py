@@ -19,7 +19,7 @@ import warnings
 import mock_gpu
 import pytest
 from launch_support import Place
-from suite import shares
+from suite import choice
 from suite.server import Server
 
 from seqsync import SeqsyncWarning, _library, _session
@@ -47,7 +47,7 @@ def pytest_configure(config):
 
 
 def pytest_report_header():
-    return f"shares of tests/shares.txt: {' '.join(map(str, sorted(shares.chosen())))}"
+    return f"shares: {' '.join(map(str, sorted(choice.chosen_shares())))}"
 
 
 @pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
@@ -58,7 +58,13 @@ def pytest_collection_modifyitems(config, items):
         if "gpus" in item.fixturenames:
             item.add_marker(pytest.mark.xdist_group("gpus"))
     items.sort(key=lambda item: not item.get_closest_marker("slow"))
-    shares.select(config, items)
+    choice.select(config, items)
+
+
+@pytest.hookimpl(tryfirst=True)  # before any fixture
+def pytest_runtest_setup():
+    if choice.is_out_of_time():
+        pytest.skip("the hour of deploy/test all is over; deploy/test costly runs these too")
 
 
 def fork(stack, main, *arguments):

@@ -23,6 +23,7 @@ class CpuTimes:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.started = 0.0
+        self.unfinished: set[str] = set()
         self.seconds: collections.Counter[str] = collections.Counter()
 
     def pytest_runtest_logstart(self) -> None:
@@ -36,7 +37,9 @@ class CpuTimes:
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if report.when == "teardown":
+        if not report.passed:  # its time says nothing
+            self.unfinished.add(report.nodeid)
+        if report.when == "teardown" and report.nodeid not in self.unfinished:
             self.seconds[report.nodeid] = report.cpu_seconds
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:

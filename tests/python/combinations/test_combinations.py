@@ -17,7 +17,7 @@ from combinations import drawing, training
 
 pytestmark = needs("torch", "2.12", "tiles and compiled layers")
 
-# Few seeds that cover every pair of values. Each has a line in tests/shares.txt.
+# Few seeds that cover every pair of values.
 SEEDS = [
     5, 9, 13, 31, 49, 66, 67, 75, 78, 98, 99, 128, 133, 180, 196, 197, 215, 228, 238, 247, 270,
     301, 305, 335, 353, 369, 491, 519, 552, 612, 662, 904, 971,

@@ -1,88 +1,79 @@
-"""Reads tests/shares.txt, and leaves out the tests of the shares that were not chosen."""
+"""Deals the costly tests to shares by their recorded times. It needs only the standard library.
+
+shares.py list          prints each recorded test with its share and its seconds
+shares.py record FILE   updates tests/times.txt from a file of the plugin cpu_time
+"""
 
 import functools
-import os
 import re
+import sys
 import zlib
 from pathlib import Path
-from typing import NamedTuple
-
-import pytest
 
 TOP = Path(__file__).parents[3]
-PERIOD = 4  # a thorough test without a line runs with every fourth share
+TIMES = TOP / "tests/times.txt"
+SHARES = range(20)
+PERIOD = 4  # a thorough test without a recorded time runs with every fourth share
+LEAST_SECONDS = 4  # of a test that gets a line
 
 
-class Entry(NamedTuple):
-    share: int
-    seconds: int
-    test: str
-
-    def matches(self, name):
-        """Only `*` is special, since the names of cases have brackets."""
-        return re.fullmatch(re.escape(self.test).replace(r"\*", ".*"), name) is not None
-
-
-def entries():
-    lines = (TOP / "tests/shares.txt").read_text().splitlines()
-    rows = [line.split(maxsplit=2) for line in lines if line and not line.startswith("#")]
-    return [Entry(int(share), int(seconds), test) for share, seconds, test in rows]
+def read_times(path):
+    """The seconds of each test, whose name loses the group that xdist has appended."""
+    rows = [x.split(maxsplit=1) for x in path.read_text().splitlines() if not x.startswith("#")]
+    return {re.sub(r"@[^\]]*$", "", name): float(seconds) for seconds, name in rows}
 
 
 @functools.cache
-def all_shares():
-    return frozenset(entry.share for entry in entries())
+def times():
+    return read_times(TIMES)
 
 
-def chosen():
-    """deploy/test always chooses. Without a choice, pytest runs whatever it is given."""
-    known = all_shares()
-    words = os.environ.get("SEQSYNC_TEST_SHARE", "").split()
-    if not words or os.environ.get("SEQSYNC_TEST_THOROUGH") == "1":
-        return known
-    if unknown := set(words) - set(map(str, known)):
-        raise pytest.UsageError(f"SEQSYNC_TEST_SHARE: there is no share {min(unknown)}")
-    return set(map(int, words))
+@functools.cache
+def dealt():
+    """The share of each recorded test. From the costliest on, each joins the cheapest share."""
+    totals = dict.fromkeys(SHARES, 0)
+    shares = {}
+    for name in sorted(times(), key=times().get, reverse=True):
+        shares[name] = min(totals, key=totals.get)
+        totals[shares[name]] += times()[name]
+    return shares
 
 
-def file_of(item):
-    return os.path.relpath(item.path, TOP)
+def shares_of(name):
+    if name in dealt():
+        return {dealt()[name]}
+    return set(SHARES[zlib.crc32(name.encode()) % PERIOD :: PERIOD])
 
 
-def name_of(item):
-    """The node id, without the group that xdist appends to it."""
-    return f"{file_of(item)}::{item.name}"
+def exists(name):
+    file, is_python, test = name.partition("::")
+    if not is_python:
+        return True
+    function, _, _ = test.partition("[")
+    return (TOP / file).exists() and f"def {function}(" in (TOP / file).read_text()
 
 
-def by_file():
-    """The entries of Python tests."""
-    files = {}
-    for entry in entries():
-        file, is_python, _ = entry.test.partition("::")
-        if is_python:
-            files.setdefault(file, []).append(entry)
-    return files
+def updated(recorded, measured):
+    """Machines differ, so the tests that both have say how to scale the `measured` times."""
+    common = recorded.keys() & measured.keys()
+    scale = sum(map(recorded.get, common)) / sum(map(measured.get, common)) if common else 1
+    scaled = {name: max(1, round(scale * seconds)) for name, seconds in measured.items()}
+    return recorded | {x: s for x, s in scaled.items() if x in recorded or s >= LEAST_SECONDS}
 
 
-def shares_of_unlisted(name):
-    """The checksum of its name deals a thorough test, so that a new one needs no line."""
-    return range(zlib.crc32(name.encode()) % PERIOD, 1 + max(all_shares()), PERIOD)
+def record(path):
+    lines = [x for x in TIMES.read_text().splitlines() if x.startswith("#")]
+    new = updated(times(), read_times(path))
+    lines += [f"{new[name]:3.0f} {name}" for name in sorted(new) if exists(name)]
+    TIMES.write_text("\n".join(lines) + "\n")
 
 
-def select(config, items):
-    """Marks the tests that are in a share, and removes those of other shares from `items`."""
-    files, wanted = by_file(), chosen()
-    kept, left_out = [], []
-    for item in items:
-        shares = {x.share for x in files.get(file_of(item), []) if x.matches(name_of(item))}
-        if not shares and item.get_closest_marker("thorough"):
-            shares = set(shares_of_unlisted(name_of(item)))
-        if shares:
-            item.add_marker(pytest.mark.share)
-            item.add_marker(pytest.mark.thorough)
-        if shares and shares.isdisjoint(wanted):
-            left_out.append(item)
-        else:
-            kept.append(item)
-    items[:] = kept
-    config.hook.pytest_deselected(items=left_out)
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case ["list"]:
+            for name, share in dealt().items():
+                print(f"{share:2} {times()[name]:3.0f} {name}")
+        case ["record", path]:
+            record(Path(path))
+        case _:
+            sys.exit(__doc__)

@@ -2,32 +2,36 @@
 
 import collections
 
-import pytest
-
-from suite import shares
+from suite import choice, shares
 
 GREATEST_EXCESS = 0.1  # of the costliest share over the mean
 
 
-@pytest.mark.slow  # alone, it imports most test files
-def test_each_line_names_python_tests_that_no_other_line_names(request):
-    mistakes = []
-    for file, entries in shares.by_file().items():
-        module = pytest.Module.from_parent(request.session, path=shares.TOP / file)
-        names = [shares.name_of(item) for item in module.collect()]
-        for entry in entries:
-            if not any(entry.matches(name) for name in names):
-                mistakes.append(f"there is no test {entry.test}")
-        for name in names:
-            if sum(entry.matches(name) for entry in entries) > 1:
-                mistakes.append(f"several lines name {name}")
-    assert mistakes == []
+def test_the_changed_folders_come_first_with_all_their_shares():
+    changed = tuple(choice.tests_of(f"{choice.PACKAGE}torch/_split/backward/reducers.py"))
+    order = choice.in_order(shares.times(), changed, {3})
+    first = [name for name in shares.times() if name.startswith(changed)]
+    assert any("_split/test_loops.py" in name for name in first)
+    assert set(order[: len(first)]) == set(first)
+    assert {shares.dealt()[name] for name in order[len(first) :]} == {3}
+
+
+def test_the_table_of_folders_names_files_that_exist():
+    for source, tests in choice.TESTS_OF.items():
+        for start in choice.PACKAGE + source, *(choice.TESTS + x for x in tests.split()):
+            assert list(shares.TOP.glob(f"{start}*")), start
+
+
+def test_the_times_of_a_slower_machine_are_scaled():
+    recorded = {"a": 10, "b": 20, "not run": 7}
+    measured = {"a": 30, "b": 30, "new": 12, "cheap": 6}
+    assert shares.updated(recorded, measured) == {"a": 15, "b": 15, "not run": 7, "new": 6}
 
 
 def test_each_c_test_with_a_full_size_has_one_line():
     sources = (shares.TOP / "tests").rglob("*.c")
     with_full_size = [path.stem for path in sources if "thorough()" in path.read_text()]
-    listed = [entry.test for entry in shares.entries() if "::" not in entry.test]
+    listed = [name for name in shares.times() if "::" not in name]
     assert sorted(listed) == sorted(with_full_size)
 
 
@@ -40,7 +44,7 @@ def test_no_test_reads_the_variables_itself():
         if any(name in path.read_text() for name in ("SEQSYNC_TEST_THOROUGH", "SEQSYNC_TEST_SHARE"))
     }
     assert readers == {
-        "python/suite/shares.py",
+        "python/suite/choice.py",
         "python/suite/test_shares.py",
         "support/thorough.h",
     }
@@ -48,14 +52,14 @@ def test_no_test_reads_the_variables_itself():
 
 def test_the_shares_cost_about_the_same():
     seconds = collections.Counter()
-    for entry in shares.entries():
-        seconds[entry.share] += entry.seconds
+    for name, share in shares.dealt().items():
+        seconds[share] += shares.times()[name]
     mean = seconds.total() / len(seconds)
     assert max(seconds.values()) <= (1 + GREATEST_EXCESS) * mean, seconds
 
 
 def test_any_four_shares_in_a_row_have_each_unlisted_thorough_test_once():
-    dealt = [set(shares.shares_of_unlisted(f"test_{number}")) for number in range(100)]
-    assert set().union(*dealt) == shares.all_shares()
-    for first in range(len(shares.all_shares()) - 3):
+    dealt = [shares.shares_of(f"test_{number}") for number in range(100)]
+    assert set().union(*dealt) == set(shares.SHARES)
+    for first in range(len(shares.SHARES) - 3):
         assert all(len(each & set(range(first, first + 4))) == 1 for each in dealt)

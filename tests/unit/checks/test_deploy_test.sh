@@ -7,63 +7,45 @@ set -eu
 top=$1
 tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
-mkdir "$tmp/bin" "$tmp/logs"
+mkdir -p "$tmp/logs" "$tmp/build/preset"
 
-# A ctest that writes the report of the case in hand.
-cat >"$tmp/bin/ctest" <<'END'
-#!/bin/sh
-while [ $# -gt 0 ]; do
-    [ "$1" != --output-junit ] || cp "$CASE_REPORT" "$2"
+# expect "PASSED FAILED SKIPPED" TEST ...
+expect() {
+    local wanted=$1 got word
     shift
-done
-exit "$CASE_STATUS"
-END
-chmod +x "$tmp/bin/ctest"
-
-report() {
-    printf '<testsuite>\n'
     for word; do
         case $word in
-        run) printf '\t<testcase name="a" classname="a" time="0" status="run">\n\t\t<system-out></system-out>\n' ;;
-        fail) printf '\t<testcase name="b" classname="b" time="0" status="fail">\n\t\t<failure message=""/>\n' ;;
-        skip) printf '\t<testcase name="c" classname="c" time="0" status="notrun">\n\t\t<skipped message="SKIP_RETURN_CODE=77"/>\n' ;;
-        missing) printf '\t<testcase name="d" classname="d" time="0" status="notrun">\n\t\t<skipped message="Unable to find executable"/>\n' ;;
-        disabled) printf '\t<testcase name="e" classname="e" time="0" status="disabled">\n\t\t<system-out>Disabled</system-out>\n' ;;
+        run*) echo "add_test($word true)" ;;
+        fail) echo 'add_test(fail false)' ;;
+        skip) printf '%s\n' 'add_test(skip false)' 'set_tests_properties(skip PROPERTIES SKIP_RETURN_CODE 1)' ;;
+        missing) echo 'add_test(missing ./missing)' ;;
+        disabled) printf '%s\n' 'add_test(disabled false)' 'set_tests_properties(disabled PROPERTIES DISABLED ON)' ;;
         esac
-        printf '\t</testcase>\n'
-    done
-    printf '</testsuite>\n'
-}
-
-# expect STATUS "PASSED FAILED SKIPPED" TEST ...
-expect() {
-    local status=$1 wanted=$2 got
-    shift 2
-    report "$@" >"$tmp/report"
+    done >"$tmp/build/preset/CTestTestfile.cmake"
     rm -f "$tmp/logs/verdicts"
     got=$(
-        export CASE_REPORT=$tmp/report CASE_STATUS=$status PATH=$tmp/bin:$PATH
         set +eu
         # shellcheck source=/dev/null
         . "$top/deploy/test"
+        cd "$tmp"
         logs=$tmp/logs
-        ctest_skips() { :; } # reads another log
+        ctest_skips() { :; } # these tests give no reason
         run_ctest case preset >/dev/null
         printf '%s %s %s' "$(count run)" "$(count fail)" "$(count skip)"
     )
     if [ "$got" != "$wanted" ]; then
-        printf '%s with status %s: passed, failed, skipped are %s, not %s\n' "$*" "$status" "$got" "$wanted" >&2
+        printf '%s: passed, failed, skipped are %s, not %s\n' "$*" "$got" "$wanted" >&2
         exit 1
     fi
 }
 
-expect 0 '2 0 0' run run
-expect 8 '1 1 0' run fail
-expect 0 '1 0 1' run skip
-expect 0 '1 0 1' run disabled
-expect 8 '1 1 0' run missing
-expect 8 '1 2 2' run fail missing skip disabled
-expect 3 '1 1 0' run
+expect '2 0 0' run run_too
+expect '1 1 0' run fail
+expect '1 0 1' run skip
+expect '1 0 1' run disabled
+expect '1 1 0' run missing
+expect '1 2 2' run fail missing skip disabled
+expect '0 1 0'
 
 # A check_each that starts while another one is under way leaves that one's results alone.
 got=$(
@@ -84,13 +66,11 @@ fi
 
 # `deploy/test failed` in a scratch checkout, with the real ctest. The test or check NAME appends its
 # name to ./ran, and fails while ./broken/NAME exists.
-mkdir -p "$tmp"/top/{deploy,broken,build/{release,asan},.cache/test-venv/bin,tests/python/folder}
+mkdir -p "$tmp"/top/{deploy,broken,build/{release,asan},.cache/test-venv/bin}
 cd "$tmp/top"
 cp "$top/deploy/test" deploy
 ln -s /bin/true deploy/install-deps
-touch tests/python/folder/test_x.py
-printf '%s\n' '# share, CPU seconds, test' '0 1 tests/python/folder/test_x.py::test_c' '1 1 one' '2 1 one_more' \
-    '6 1 tests/python/folder/test_x.py::test_d' '7 1 tests/python/folder/test_x.py::test_e' >tests/shares.txt
+printf '%s\n' '0 1 x.py::test_c' '1 1 one' '2 1 one_more' '6 1 x.py::test_d' '7 1 x.py::test_e' >shares
 unset SEQSYNC_TEST_THOROUGH
 export SEQSYNC_TEST_SHARE=0
 cat >probe <<END
@@ -106,16 +86,17 @@ done
 cat >.cache/test-venv/bin/pytest <<'END'
 #!/bin/bash
 arguments=$(printf '%s\n' "$@")
-exec >"$(grep -A1 -x -e --junitxml <<<"$arguments" | tail -n 1)"
-status=0
-echo '<testsuite>'
-for name in test_a 'test_b[x.y @z]'; do
-    grep -qxF -e tests/python -e "tests/python/folder/test_x.py::Class::$name" <<<"$arguments" || continue
-    echo "<testcase classname='tests.python.folder.test_x.Class' name='$name@group'>"
-    ./probe "${name%%[*}" || { echo '<failure/>' && status=1; }
-    echo '</testcase>'
+list=$(sed -n 's/^cache_dir=//p' <<<"$arguments")/v/cache/lastfailed
+names=(test_a test_b)
+! grep -qx thorough <<<"$arguments" || names=(test_costly)
+! grep -qx -e --last-failed <<<"$arguments" || mapfile -t names < <(jq -r 'keys[]' "$list")
+status=0 failed=()
+for name in "${names[@]}"; do
+    ./probe "$name" || { failed+=("$name") && status=1; }
 done
-echo '</testsuite>'
+mkdir -p "${list%/*}"
+jq -n '$ARGS.positional | map({(.): true}) | add // {}' --args "${failed[@]}" >"$list"
+echo "=== $((${#names[@]} - ${#failed[@]})) passed in 0.01s ==="
 exit $status
 END
 chmod +x probe .cache/test-venv/bin/pytest
@@ -131,6 +112,8 @@ expect_run() {
         # shellcheck source=/dev/null
         . deploy/test
         build_now() { SEQSYNC_TEST_THOROUGH='' ./probe "build-$1"; }
+        list_shares() { cat shares; }
+        changed_files() { echo "${CHANGED-README.md}"; }
         venv_make() { :; }
         kernel_libraries() { :; }
         wheel_make() { :; }
@@ -168,12 +151,19 @@ expect_run '' failed 0 'asan-one build-asan check'
 
 # Each share has one of the costly parts. Those that run in the background can be repeated too.
 expect_run 'lint python_lint' all 1 "asan-one asan-one_more build-asan build-release check \
-compilers cpu first lint older oldest python_lint release-one release-one_more second style test_a test_b"
+compilers cpu first lint older oldest python_lint release-one release-one_more second style test_a test_b test_costly"
 grep -q '^skipped: tsan: share 0 does not have this part' out
 expect_run '' failed 0 'lint python_lint'
 SEQSYNC_TEST_SHARE='1 6 7' expect_run package all 1 "build-fuzz build-release build-tsan check compilers cpu debian13 \
-first fuzz lint older oldest package python_lint release-one-full release-one_more second style test_a test_b tsan valgrind"
+first fuzz lint older oldest package python_lint release-one-full release-one_more second style test_a test_b \
+test_costly tsan valgrind"
 expect_run '' failed 0 package
+
+# A change of C adds ASan to any share.
+CHANGED=daemon/main.c SEQSYNC_TEST_SHARE=6 expect_run test_costly all 1 "asan-one asan-one_more build-asan \
+build-release check compilers cpu first lint older oldest package python_lint release-one release-one_more second \
+style test_a test_b test_costly"
+expect_run '' failed 0 'build-release test_costly'
 
 expect_run test_a quick 1 'build-release check release-one release-one_more style test_a test_b'
 expect_run '' failed 0 'build-release test_a'
@@ -181,10 +171,10 @@ expect_run '' failed 0 'build-release test_a'
 # The C tests of the chosen shares run at full size, and are repeated at that size.
 SEQSYNC_TEST_SHARE=1 expect_run release-one release 1 'build-release release-one-full release-one_more'
 expect_run '' failed 0 'build-release release-one-full'
-SEQSYNC_TEST_SHARE=2 expect_run '' shares 0 'build-release release-one_more-full test_a test_b'
-SEQSYNC_TEST_SHARE='1 2' expect_run '' shares 0 'build-release release-one-full release-one_more-full test_a test_b'
+SEQSYNC_TEST_SHARE=2 expect_run '' shares 0 'build-release release-one_more-full test_costly'
+SEQSYNC_TEST_SHARE='1 2' expect_run '' shares 0 'build-release release-one-full release-one_more-full test_costly'
 SEQSYNC_TEST_THOROUGH=1 expect_run '' shares 0 \
-    'build-release release-one-full release-one_more-full test_a-full test_b-full'
+    'build-release release-one-full release-one_more-full test_costly-full'
 SEQSYNC_TEST_SHARE=3 expect_run '' shares 64 ''
 (
     unset SEQSYNC_TEST_SHARE

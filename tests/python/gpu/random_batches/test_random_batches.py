@@ -20,7 +20,7 @@ pytestmark = needs("torch", "2.16", "cuDNN for several sequences")
 
 MEMORY_MIB = 1 << 19  # so that two ranks have room for a million tokens
 SHARDS = 48  # of the seeds below
-# The seeds, and some edges that each must reach. Each has a line in tests/shares.txt.
+# The seeds, and some edges that each must reach.
 SEEDS = {
     0: ["flash: one key"],
     1: ["cudnn: many segments"],
