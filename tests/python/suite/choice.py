@@ -10,7 +10,7 @@ from suite import shares
 
 PACKAGE = "client/python/seqsync/"
 TESTS = "tests/python/"
-_VARIABLE = "_split/ turns/ test_patches gpu/test_turns combinations/"
+_VARIABLE = "_split/ turns/ gpu/test_turns combinations/"
 # The beginning of a path in the package, and of the paths of its tests. The first match counts.
 TESTS_OF = {
     "torch/_split/": _VARIABLE,

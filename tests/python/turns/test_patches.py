@@ -1,6 +1,6 @@
 """The registry has every patch of a process, and the architecture page has the registry.
 
-To write that page's table again, run: python tests/python/test_patches.py
+To write that page's table again, run this in tests/python: python -m turns.test_patches
 """
 
 import contextlib
@@ -18,16 +18,16 @@ from pathlib import Path
 import pytest
 import torch
 from _split.support import Job, error
+
+import seqsync
+from seqsync import _extensions, _patches
+from seqsync._patching import around, registry
 from turns.support import launch as launch
 from turns.support import set_variable
 from turns.support import with_deepspeed as with_deepspeed
 from turns.test_trl import case, texts
 
-import seqsync
-from seqsync import _extensions, _patches
-from seqsync._patching import around, registry
-
-PAGE = Path(__file__).parents[2] / "docs/development/architecture.md"
+PAGE = Path(__file__).parents[3] / "docs/development/architecture.md"
 HEADER = "| in force | targets | reason |\n|---|---|---|\n"
 
 
@@ -45,7 +45,7 @@ def page_with_table():
 
 
 def test_the_architecture_page_has_the_registry():
-    assert PAGE.read_text() == page_with_table(), f"run python {__file__}"
+    assert PAGE.read_text() == page_with_table(), __doc__
 
 
 def layers_of(value):
@@ -72,7 +72,7 @@ def is_of_seqsync(value):
 
 def foreign_attributes():
     """Yields the owner, its module's and class's name, and each attribute's name and value."""
-    tests = str(Path(__file__).parents[1])
+    tests = str(Path(__file__).parents[2])
     classes = {}
     for name, module in sys.modules.copy().items():
         if name.startswith("seqsync") or not issubclass(type(module), types.ModuleType):
