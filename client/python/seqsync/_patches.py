@@ -198,7 +198,8 @@ fabric_setup = Patch(
 module_methods = Patch(
     _MODEL,
     "torch.nn:Module().forward Module()._call_impl Module().generate",
-    "Wraps the calls of the model's own modules. Some further methods are replaced during a call.",
+    "Wraps the calls of the model's own modules. A call also replaces further methods, "
+    "such as `update` of its KV cache.",
 )
 freezing = Patch(
     _TRAINING, "torch.nn:Module.eval Module.requires_grad_", "Finds a teacher that is built late."
@@ -213,7 +214,7 @@ module_assignments = Patch(
 )
 attention_modules = Patch(
     _CALL,
-    "torch.nn:Module().forward",
+    "torch.nn.modules.*:*.forward",
     "Gives a subclass of `MultiheadAttention` or an encoder the fast path of its base class.",
 )
 module_tracker = Patch(
@@ -520,9 +521,9 @@ def generator_functions(wrappers: Mapping[str, Function]) -> None:
         setattr(torch.random, name, wrapped)
 
 
-@installs(_THREADS, "torch.ops.aten:kernels")
+@installs(f"{_THREADS}, or on GPUs of different models", "torch.ops.aten:kernels")
 def random_operators(names: Iterable[str], wrapper: Function) -> None:
-    """Gives other threads their own random generator. It also serves GPUs of different models.
+    """Gives other threads their own random generator, and checks that unlike GPUs draw alike.
 
     It calls `wrapper(name, run, *args, **kwargs)` in place of the kernels of these operators.
     A dispatch mode would slow down all operators, turn off `torch.compile`, and cover one thread.
@@ -967,7 +968,7 @@ dropout = Patch(
 saves = Patch(
     _COMPARE,
     "torch.serialization:save safetensors:serialize_file",
-    "Protects the user's files where no seccomp filter does. An audit hook sees Python's writes.",
+    "Protects the user's files where no seccomp filter does.",
 )
 
 
@@ -1005,3 +1006,9 @@ def reductions(reduce: Function) -> None:
     names = [name for name in vars(group_class) if "reduce" in name and not name.startswith("__")]
     for name in names:
         setattr(group_class, name, around(getattr(group_class, name), reduce))
+
+
+@installs(_COMPARE, "sys:audit_hooks")
+def audit_hook(hook: Function) -> None:
+    """Sees Python's own changes of files where no seccomp filter does."""
+    sys.addaudithook(hook)

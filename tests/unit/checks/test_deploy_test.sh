@@ -89,10 +89,10 @@ arguments=$(printf '%s\n' "$@")
 list=$(sed -n 's/^cache_dir=//p' <<<"$arguments")/v/cache/lastfailed
 names=(test_a test_b)
 ! grep -qx thorough <<<"$arguments" || names=(test_costly)
-! grep -qx -e --last-failed <<<"$arguments" || mapfile -t names < <(jq -r 'keys[]' "$list")
+! grep -qx -e --last-failed <<<"$arguments" || mapfile -t names < <(jq -r 'keys[]' "$list" | cut -d: -f3)
 status=0 failed=()
 for name in "${names[@]}"; do
-    ./probe "$name" || { failed+=("$name") && status=1; }
+    ./probe "$name" || { failed+=("x.py::$name") && status=1; }
 done
 mkdir -p "${list%/*}"
 jq -n '$ARGS.positional | map({(.): true}) | add // {}' --args "${failed[@]}" >"$list"

@@ -7,7 +7,6 @@ and safetensors write from C++ and Rust, so they are wrapped.
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -32,5 +31,5 @@ def install(socket_name: str) -> None:
             questions.ask(socket_name, changes.changes_of_save(file))
         return original(*args, **kwargs)
 
-    sys.addaudithook(audit)
+    _patches.audit_hook(audit)
     _patches.saves.wrap(save)

@@ -113,7 +113,7 @@ def diverted() -> Iterator[None]:
     A script without other threads is spared the patches. It cannot start one during the block.
     """
     with contextlib.ExitStack() as stack:
-        for generator in _generators() if other_threads.of_script() else ():
+        for generator in _generators() if other_threads.exist() else ():
             generator.begin()
             stack.callback(generator.end)
         yield
