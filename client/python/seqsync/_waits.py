@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import inspect
 import itertools
 import json
 import logging
@@ -407,7 +408,7 @@ def _activity(owner: str, operation: str) -> tuple[str, str]:
     """The phase of the calling thread, and its description in terms of the user's script."""
     phase = _BACKWARD if threading.current_thread().name.startswith("Dummy") else ""
     entry = place = ""
-    for frame, line in traceback.walk_stack(None):
+    for frame, line in traceback.walk_stack(inspect.currentframe()):
         module = str(frame.f_globals.get("__name__"))
         code = frame.f_code
         package = module.partition(".")[0]

@@ -8,6 +8,7 @@ import functools
 import os
 import pickle
 import random
+import threading
 from unittest import mock
 
 import pytest
@@ -141,6 +142,7 @@ def test_a_tiled_layer_may_use_the_data_of_its_weights(launch):
 
 
 def _saved():
+    threading.Thread(target=threading.Event().wait, daemon=True).start()  # so `random` is patched
     set_variable(2)
     job = Job("DDP")
     model = job.wrap(tiny)

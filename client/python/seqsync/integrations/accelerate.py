@@ -6,6 +6,7 @@ import contextlib
 import copy
 import functools
 import gc
+import inspect
 import math
 import traceback
 import weakref
@@ -73,7 +74,7 @@ def _schedulers_for_processes() -> list[LRScheduler]:
     A wrong yes is an error with a remedy. Nothing catches a wrong no, which
     docs/reference/differences.md lists.
     """
-    callers = (frame for frame, _ in traceback.walk_stack(None))
+    callers = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
     scripts = (x for x in callers if not str(x.f_globals.get("__name__")).startswith("seqsync."))
     if not any("num_processes" in x.f_code.co_names for x in scripts):
         return []

@@ -108,8 +108,13 @@ def installed(library: str) -> str:
     return str(importlib.import_module(library).__version__)
 
 
+def is_between(library: str, oldest: str) -> bool:
+    """Returns whether its version is between `oldest` and the newest tested one."""
+    return _numbers(oldest) <= _numbers(installed(library)) <= _numbers(FRAMEWORKS[library].newest)
+
+
 def is_untested(library: str) -> bool:
-    return _numbers(installed(library)) > _numbers(FRAMEWORKS[library].newest)
+    return not is_between(library, "0")
 
 
 def is_at_least(library: str, oldest: str) -> bool:

@@ -208,12 +208,12 @@ BACKWARD_HOOK_FUNCTION = "torch.nn.modules._functions.BackwardHookFunction"
 
 
 def in_checkpoint() -> bool:
-    frames = traceback.walk_stack(None)
+    frames = traceback.walk_stack(inspect.currentframe())
     return any(frame.f_globals is vars(checkpoint) for frame, _ in frames)
 
 
 def in_non_reentrant_recomputation() -> bool:
-    frames = traceback.walk_stack(None) if in_backward() else ()
+    frames = traceback.walk_stack(inspect.currentframe()) if in_backward() else ()
     return any(frame.f_code.co_name == "recompute_fn" for frame, _ in frames)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 import traceback
 
@@ -28,7 +29,10 @@ _REMEDIES = {
 
 def _callers() -> list[str]:
     """Returns the names of the Python modules on the call stack."""
-    return [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(None)]
+    return [
+        str(frame.f_globals.get("__name__"))
+        for frame, _ in traceback.walk_stack(inspect.currentframe())
+    ]
 
 
 def scales_own_loss(*models: nn.Module) -> bool:

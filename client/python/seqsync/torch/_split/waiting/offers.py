@@ -82,6 +82,7 @@ class _Offers:
         if self._thread is None and threading.main_thread().is_alive():
             self._thread = threading.Thread(target=self._run, name="seqsync offers", daemon=True)
             self._thread.start()
+            atexit.register(self.stop)  # Since Python 3.13, a forked rank loses earlier handlers.
             _patches.group_functions.wrap(self._change_group)
         return True
 
@@ -264,5 +265,4 @@ note_start = _offers.note_start
 offer = _offers.offer
 has_been_long = _offers.has_been_long
 are_equal = _offers.are_equal
-atexit.register(_offers.stop)
 os.register_at_fork(after_in_child=_offers.after_fork)
