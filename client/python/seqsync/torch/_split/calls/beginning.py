@@ -192,7 +192,8 @@ def _agree(
         runtime, module, method, inputs, arguments, *earlier, state.offer, fsdp1_call, hooks
     )
     _check_weights(model, saved, any(x.has_skipped_weights for x in summaries))
-    _check_threads(model, saved)
+    if not retry:  # The other groups have made this check with the first attempt, and have gone on.
+        _check_threads(model, saved)
     saved.needs_padding = not (step and step.reads_only_loss)
     saved.limits = limits
     saved.position = fitting.position_of_call(model)
