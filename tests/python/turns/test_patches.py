@@ -81,6 +81,9 @@ def foreign_attributes():
         if str(attributes.get("__file__")).startswith(tests):
             continue
         for key, value in attributes.items():
+            # Each module is scanned itself. Dynamo keeps its compiled graphs in globals.
+            if issubclass(type(value), types.ModuleType) or key.startswith("__compiled_fn_"):
+                continue
             yield module, name, "", key, value
             if issubclass(type(value), type) and not is_of_seqsync(value):
                 classes[id(value)] = value

@@ -146,14 +146,6 @@ EXPERIMENTAL = {
     "GOLD": experimental("gold", "GOLD", dialogues, {"max_completion_length": 12}, **TAUGHT),
     "IWOPD": experimental("iw_opd", "IWOPD", dialogues, {"max_completion_length": 12}, **TAUGHT),
     "GMPO": experimental("gmpo", "GMPO", prompts, SAMPLING, **REWARDED),
-    "OnlineDPO": experimental(
-        "online_dpo",
-        "OnlineDPO",
-        prompts,
-        {"max_new_tokens": 12},
-        ref_model=other_model,
-        **REWARDED,
-    ),
     "SDFT": experimental("sdft", "SDFT", with_context, SAMPLING | {"distillation_topk": 8}),
     "SDPO": experimental("sdpo", "SDPO", with_context, SAMPLING, **REWARDED),
 }
