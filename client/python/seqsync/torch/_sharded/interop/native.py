@@ -54,7 +54,7 @@ def _run_eagerly(
             key=place,
         )
     # `run_whole` finds writes by checksums. These wait for the GPU, and miss those to an export.
-    if is_bypassed() or name in (_extensions.TRITON, torch.to_dlpack.__name__):
+    if is_bypassed() or name in (_extensions.TRITON, "_to_dlpack"):
         for x in sharded:
             x.data_ptr()  # makes `x` and its views whole, so that they see any write
         args, kwargs = each_tensor((args, kwargs), full_tensor)
