@@ -22,7 +22,7 @@ WITHOUT_MEANING = (
     "seqsync.integrations.collectives.Script",
     "seqsync.integrations.collectives.watch(calling_package=)",
     "seqsync.integrations.axolotl",
-    "seqsync.integrations.turns",
+    "seqsync.integrations.split",
     "seqsync.integrations.trl.Counters",
 )
 

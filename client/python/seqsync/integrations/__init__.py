@@ -1,6 +1,6 @@
 """seqsync in training frameworks. See docs/reference/integrations.md.
 
-The package `turns` has a framework train in turns, and leaves its counts alone. The other modules
+The package `split` has a framework train in turns, and leaves its counts alone. The other modules
 use only the public API of `seqsync.torch`, and make a group of ranks that share a batch look like
 one process of plain data parallelism.
 """
