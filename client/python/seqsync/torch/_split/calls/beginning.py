@@ -126,6 +126,13 @@ def _packed_arguments(model: WatchedModel, module: nn.Module, inputs: Inputs) ->
     raise ObstacleError(str(obstacle), obstacle.inside)
 
 
+def _size_of_call(module: nn.Module, inputs: Inputs, arguments: Packed) -> int:
+    """Returns the bytes of the arguments, or 0 if no turn is worthwhile, as for a small head."""
+    if not (has_stack(module) or has_long_input(inputs)):
+        return 0
+    return len(arguments.data) + sum(x.nbytes for x in arguments.tensors)
+
+
 def _taking_inputs(method: Method, positional: int) -> Callable[[Inputs], Any]:
     def call(inputs: Inputs) -> Any:
         args, kwargs = as_arguments(inputs, positional)
@@ -147,9 +154,7 @@ def _agree(
     device = streams.device_of(runtime.device)
     has_gradients = torch.is_grad_enabled()
     arguments = _packed_arguments(model, module, inputs)
-    size = len(arguments.data) + sum(x.nbytes for x in arguments.tensors)
-    if not (has_stack(module) or has_long_input(inputs)):  # such as a small head
-        size = 0
+    size = _size_of_call(module, inputs, arguments)
     kept = [type(x).__name__ for x in request.kept_on_rank(arguments)]
     autocast = torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type)
     limits = None if step and step.generates else model.short_calls.limits(module, has_gradients)
