@@ -129,7 +129,7 @@ def signal_handler(number: int, notice: Callable[[], None]) -> Iterator[None]:
                 signal.signal(number, original)
 
 
-@installs(_THREADS, "random:__class__ numpy.random:__class__")
+@installs(_FIRST_TURN, "random:__class__ numpy.random:__class__")
 def module_functions(
     module: ModuleType, names: Iterable[str], look_up: Function, uncompiled: Function
 ) -> None:
@@ -508,7 +508,7 @@ def original_function(namespace: object, name: str, original: Function) -> Tempo
 _random_wrappers: dict[str, list[Function]] = {}  # by the name of an operator
 
 
-@installs(_THREADS, "torch:*seed *rng_state torch.random:*seed *rng_state")
+@installs(_FIRST_TURN, "torch:*seed *rng_state torch.random:*seed *rng_state")
 def generator_functions(wrappers: Mapping[str, Function]) -> None:
     """Lets other threads seed and save this rank's own stream during a turn.
 
@@ -521,7 +521,7 @@ def generator_functions(wrappers: Mapping[str, Function]) -> None:
         setattr(torch.random, name, wrapped)
 
 
-@installs(f"{_THREADS}, or on GPUs of different models", "torch.ops.aten:kernels")
+@installs(f"{_FIRST_TURN}, or on GPUs of different models", "torch.ops.aten:kernels")
 def random_operators(names: Iterable[str], wrapper: Function) -> None:
     """Gives other threads their own random generator, and checks that unlike GPUs draw alike.
 

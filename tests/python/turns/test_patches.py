@@ -7,7 +7,6 @@ import contextlib
 import functools
 import io
 import os
-import random
 import re
 import sys
 import threading
@@ -137,7 +136,6 @@ def with_ddp():
     assert f"(during a call in turns): {_patches.ddp_forward.reason}" in log.getvalue()
     assert os.environ["UNREGISTERED"] == "", "during a pass"
     assert sum(map(is_of_seqsync, sys.meta_path)) == 1
-    assert type(random) is types.ModuleType, "only a script with threads needs that patch"
     torch.nn.Module.cpu = around(torch.nn.Module.cpu, print)
     assert unregistered() == ["torch.nn.modules.module.Module.cpu"]
 

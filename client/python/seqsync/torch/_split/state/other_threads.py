@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import sys
 import threading
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -41,11 +40,6 @@ def of_script() -> list[threading.Thread]:
     """Returns the running threads, except for this one and those of seqsync."""
     own = threading.current_thread()
     return [x for x in threading.enumerate() if x is not own and not x.name.startswith("seqsync")]
-
-
-def exist() -> bool:
-    """Returns whether the script has another thread, also one that `threading` has not started."""
-    return bool(of_script()) or len(sys._current_frames()) > threading.active_count()
 
 
 def work_of(thread: threading.Thread) -> list[Any]:

@@ -27,7 +27,6 @@ import torch
 from seqsync import _patches
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
-from seqsync.torch._split.state import other_threads
 
 # PyTorch's other functions draw through these.
 _OPERATORS = """
@@ -110,10 +109,10 @@ def _digest(state: Any) -> int:
 def diverted() -> Iterator[None]:
     """Surrounds code that replaces the global streams, and that puts this rank's back.
 
-    A script without other threads is spared the patches. It cannot start one during the block.
+    Any script needs the patches, since a thread of native code is invisible until it calls back.
     """
     with contextlib.ExitStack() as stack:
-        for generator in _generators() if other_threads.exist() else ():
+        for generator in _generators():
             generator.begin()
             stack.callback(generator.end)
         yield
