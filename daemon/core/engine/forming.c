@@ -133,7 +133,6 @@ static int32_t taken_by(const struct engine_job *running, const struct forming *
                         uint32_t node, const struct message_join *join)
 {
     const uint32_t seat = join->rank;
-    const uint32_t rank = running != NULL ? engine_job_rank(running, seat) : UINT32_MAX;
 
     /* A node lets one worker wait for a seat, so its new join of an elastic job replaces the old.
      */
@@ -142,6 +141,10 @@ static int32_t taken_by(const struct engine_job *running, const struct forming *
         (forming->min_ranks == 0 || forming->rank_nodes[seat] != node)) {
         return forming->rank_nodes[seat];
     }
+    if (running == NULL) {
+        return -1;
+    }
+    const uint32_t rank = engine_job_rank(running, seat);
     if (holds_rank(running, rank) && !has_gone(running, rank, node, join)) {
         return running->rank_nodes[rank];
     }
