@@ -1,5 +1,6 @@
 """Other threads of a script work as in the plain run, at each point of a step that takes turns."""
 
+import ctypes
 import queue
 import random
 import threading
@@ -211,6 +212,29 @@ def loading_with_seeds(job):
     train_beside(job, job.wrap(WithoutDropout), lambda: load() or 0)
     (numbers,) = {samples.get() for _ in range(samples.qsize())}
     job.log += numbers
+
+
+def loading_on_a_native_thread(job):
+    """Python knows nothing of such a thread, except while it runs a callback."""
+    samples = queue.SimpleQueue()
+
+    def load(*_):
+        libc = ctypes.CDLL(None)
+        draw = ctypes.CFUNCTYPE(None)(lambda: samples.put(random.random()))
+        thread = ctypes.c_ulong()
+        assert libc.pthread_create(ctypes.byref(thread), None, draw, None) == 0
+        assert libc.pthread_join(thread, None) == 0
+
+    model = job.wrap(WithoutDropout)
+    job.nets[0].last.register_forward_hook(load)
+    job.train(model, lambda x, _: error(model(x), x), steps=1)
+    while samples.qsize() < 5:
+        load()
+    job.log += [samples.get() for _ in range(5)]
+
+
+def test_a_native_thread_draws_from_the_stream_of_its_own_rank(launch):
+    launch(compare, 2, [("DDP", loading_on_a_native_thread)])
 
 
 LOOPS = (

@@ -54,9 +54,9 @@ def test_two_gpus_show_the_saving_and_the_report_is_requested(place):
 
 
 def test_one_gpu_stays_unused(place):
-    stub = place.folder / "stub.sh"
-    stub.write_text('seqsync-compare() { echo "GPUs: [$CUDA_VISIBLE_DEVICES]"; exit; }')
-    place.environment["BASH_ENV"] = str(stub)
+    stand_in = place.folder / "stand-in.sh"
+    stand_in.write_text('seqsync-compare() { echo "GPUs: [$CUDA_VISIBLE_DEVICES]"; exit; }')
+    place.environment["BASH_ENV"] = str(stand_in)
     output = run_quickstart(place, "0")
     assert "two ranks would need two GPUs" in output
     assert "GPUs: []" in output
