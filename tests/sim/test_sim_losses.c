@@ -676,6 +676,28 @@ static void a_restart_may_overtake_the_leave_of_the_old_rank(void **state)
     }
 }
 
+static void a_restart_may_overtake_the_last_call_of_a_killed_rank(void **state)
+{
+    const struct sim_script busy = {
+        .job = "job", .world_size = 2, .steps = 100000, .think_us = 1000, .nodes = {1, 2}};
+    const struct sim_script moved = {.job = "job", .world_size = 2, .steps = 1, .nodes = {2, 0}};
+    struct sim *sim = sim_new(34, 3);
+
+    (void)state;
+    sim_start(sim, &busy);
+    sim_elapse_ms(sim, 200);
+    sim_break(sim, 1, 0, 500);
+    sim_elapse_ms(sim, 50);
+    sim_kill_rank(sim, "job", 0);
+    sim_elapse_ms(sim, 10);
+    sim_start_rank_on(sim, &moved, 0, 2);
+    sim_elapse_ms(sim, 600);
+    sim_start_rank_on(sim, &moved, 1, 0);
+    assert_true(sim_run(sim));
+    assert_int_equal(sim_outcome(sim, "job", 0)->state, SIM_DONE);
+    sim_free(sim);
+}
+
 static void a_restart_may_overtake_a_leave_at_the_coordinator(void **state)
 {
     struct sim *sim = start_idle(0);
@@ -1096,6 +1118,7 @@ int main(void)
         cmocka_unit_test(a_lost_node_only_loses_its_joins),
         cmocka_unit_test(a_rank_that_is_taken_is_refused),
         cmocka_unit_test(a_restart_may_overtake_the_leave_of_the_old_rank),
+        cmocka_unit_test(a_restart_may_overtake_the_last_call_of_a_killed_rank),
         cmocka_unit_test(a_restart_may_overtake_a_leave_at_the_coordinator),
         cmocka_unit_test(a_duplicate_does_not_wait_for_an_idle_job),
         cmocka_unit_test(a_duplicate_is_refused_if_the_old_node_does_not_answer),

@@ -432,6 +432,7 @@ void forming_join(struct engine *engine, uint32_t node, uint64_t ticket,
     }
     if (contested) {
         forming->pongs_due[join->rank] = CONTEST_PONGS;
+        forming->has_called[join->rank] = false;
         forming->contest_ns = engine_earlier(
             forming->contest_ns, engine_after(engine->now_ns, engine->config.peer_silence_ns));
         outbox_action(&engine->out, ACTION_PING)->ping.node =
@@ -511,8 +512,13 @@ void forming_rank_active(struct engine *engine, const char *job, uint32_t rank)
 {
     struct forming *forming = forming_find(engine, job);
 
-    if (forming != NULL) {
+    if (forming == NULL) {
+        return;
+    }
+    if (forming->has_called[rank]) {
         contest_refuse(engine, forming, rank);
+    } else {
+        forming->has_called[rank] = true;
     }
 }
 

@@ -35,6 +35,7 @@ struct forming {
 
     uint8_t pongs_due[SEQSYNC_RANKS_MAX]; /* until a contested join is refused; 0 = not contested */
     uint64_t contest_ns;                  /* deadline of the contested joins; UINT64_MAX = none */
+    bool has_called[SEQSYNC_RANKS_MAX];   /* the old rank, since the contested join */
 
     /* Of an elastic job, whose ranks here are seats; see regroup.h. */
     uint32_t min_ranks;
@@ -62,7 +63,8 @@ void forming_join(struct engine *engine, uint32_t node, uint64_t ticket,
 /* Counts an answer of @node to a ping against the contested joins that wait for it. */
 void forming_pong(struct engine *engine, uint32_t node);
 
-/* Refuses a contested join for @rank, because that rank of the running @job has made a call. */
+/* Notes that @rank of the running @job has made a call. The second one refuses a contested join.
+ * The first may have been on its way when its worker was killed. */
 void forming_rank_active(struct engine *engine, const char *job, uint32_t rank);
 
 /* A node is lost, with all who joined there. */
