@@ -11,9 +11,14 @@ from suite import shares
 PACKAGE = "client/python/seqsync/"
 TESTS = "tests/python/"
 _VARIABLE = "_split/ turns/ gpu/test_turns combinations/"
+_WRAPPERS = "_split/test_loops _split/test_wrappers _split/test_fsdp1 _split/test_sums"
 # The beginning of a path in the package, and of the paths of its tests. The first match counts.
 TESTS_OF = {
+    "torch/_split/backward/": f"{_WRAPPERS} {_VARIABLE}",
     "torch/_split/": _VARIABLE,
+    "torch/_sharded/operand_log": f"_split/test_noise {_VARIABLE}",
+    "torch/_sharded/interop/": "_sharded/test_ _models/test_any_model turns/test_own_kernels",
+    "torch/_sharded/offloading/": "_sharded/test_ _models/test_offloading",
     "torch/_sharded/kernels/": "_sharded/kernels/",
     "torch/_sharded/compiled/": "_sharded/test_ _models/test_compile _models/test_tiles",
     "torch/_sharded/": "_sharded/test_ _models/test_any_model",
@@ -77,14 +82,16 @@ def name_of(item):
 
 
 def in_order(names, changed, wanted):
-    """The costly tests to run. Time may run out, so the changed folders come first, and within
-    them the share and then the cheapest."""
+    """The costly tests to run. Time may run out, so the changed folders come first. Within them,
+    the order is: files that are named for the change, the share, and the cheapest."""
+    files = tuple(start for start in changed if not start.endswith("/"))
     order = {}
     for name in names:
         is_changed = name.startswith(changed)
         is_in_share = not shares.shares_of(name).isdisjoint(wanted)
         if is_changed or is_in_share:
-            order[name] = not is_changed, not is_in_share, shares.times().get(name, 0)
+            seconds = shares.times().get(name, 0)
+            order[name] = not is_changed, not name.startswith(files), not is_in_share, seconds
     return sorted(order, key=order.get)
 
 

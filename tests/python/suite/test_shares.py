@@ -11,7 +11,9 @@ def test_the_changed_folders_come_first_with_all_their_shares():
     changed = tuple(choice.tests_of(f"{choice.PACKAGE}torch/_split/backward/reducers.py"))
     order = choice.in_order(shares.times(), changed, {3})
     first = [name for name in shares.times() if name.startswith(changed)]
-    assert any("_split/test_loops.py" in name for name in first)
+    files = [name.partition("::")[0].removeprefix(choice.TESTS) for name in order]
+    assert "_split/test_loops.py" in files
+    assert "_split/test_loops.py" not in files[files.index("_split/test_soak.py") :]
     assert set(order[: len(first)]) == set(first)
     assert {shares.dealt()[name] for name in order[len(first) :]} == {3}
 
@@ -20,6 +22,10 @@ def test_the_table_of_folders_names_files_that_exist():
     for source, tests in choice.TESTS_OF.items():
         for start in choice.PACKAGE + source, *(choice.TESTS + x for x in tests.split()):
             assert list(shares.TOP.glob(f"{start}*")), start
+
+
+def test_each_recorded_test_exists():
+    assert [name for name in shares.times() if not shares.exists(name)] == []
 
 
 def test_the_times_of_a_slower_machine_are_scaled():
