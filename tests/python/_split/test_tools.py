@@ -8,7 +8,6 @@ import functools
 import os
 import pickle
 import random
-import threading
 from unittest import mock
 
 import pytest
@@ -142,7 +141,6 @@ def test_a_tiled_layer_may_use_the_data_of_its_weights(launch):
 
 
 def _saved():
-    threading.Thread(target=threading.Event().wait, daemon=True).start()  # so `random` is patched
     set_variable(2)
     job = Job("DDP")
     model = job.wrap(tiny)

@@ -3,6 +3,7 @@
 import ctypes
 import functools
 import importlib
+import os
 import sys
 import tempfile
 from pathlib import Path
@@ -14,6 +15,7 @@ import torch.utils.cpp_extension
 from _split.support import Net, assert_same, compare, error, expecting, run
 from _split.test_offers import compare_all_lengths, splitting, validate
 
+import seqsync
 from turns.support import launch as launch
 from turns.support import set_variable
 
@@ -109,6 +111,7 @@ at::Tensor square(at::Tensor x, at::Tensor out) {
 
 PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
     m.def("square", &square);
+    m.def("scale", [](at::Tensor x, int64_t factor) { return x.mul(factor); });
     m.def("cube", [](at::Tensor x) { return x.mul(square(x, x.new_empty(x.sizes()))); });
 }
 """
@@ -140,6 +143,10 @@ def with_an_extension(folder):
     compiled = torch.compile(lambda x: powers.cube(x), backend="eager", fullgraph=True)
     assert compiled(torch.tensor(2.0)) == 8
 
+    by_process = training_with(lambda: lambda x: powers.scale(x, os.getpid()))
+    with pytest.raises(seqsync.Error, match="scale"):
+        run(by_process, "DDP")
+
 
 @pytest.mark.thorough
 def test_a_cpp_extension_runs_on_whole_tensors(launch, tmp_path):
@@ -159,6 +166,12 @@ class Kernel(torch.autograd.Function):
     @staticmethod
     def forward(ctx, x, folder):
         return compiled(x, folder / str(x.numel()))
+
+class Saving(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x, path):
+        torch.save(x, path)
+        return x.sin()
 """
 
 
@@ -178,6 +191,10 @@ def filling_caches(job):
         for tokens in (30, 40):
             with splitting():
                 validate(job, model, tokens=tokens)
+
+        model = job.wrap(lambda: Gated(lambda x: library.Saving.apply(x, Path(library.home, "x"))))
+        validate(job, model)
+        job.log.append(torch.load(Path(name, "x")).norm().item())
 
 
 def test_a_kernel_library_may_write_to_its_cache(launch, tmp_path, monkeypatch):

@@ -18,8 +18,10 @@ import itertools
 import logging
 import os
 import sys
+import tempfile
 import traceback
 from collections.abc import Iterator
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -80,28 +82,34 @@ def stopping_at_files(only_appends: bool) -> contextlib.AbstractContextManager[N
 
     def open_file(original: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if not isinstance(file, int) and file != os.devnull and set(mode) & set("wax+"):
-            _stop(only_appends, mode)
+            _stop(only_appends, mode, None if "a" in mode else file)
         return original(file, mode, *args, **kwargs)
 
     save = calling_first(lambda: _stop(only_appends, "w"))
     return _patches.file_writes.wrapped(open_file, open_file, save, save)
 
 
-def _stop(only_appends: bool, mode: str) -> None:
+def _stop(only_appends: bool, mode: str, file: Any = None) -> None:
     if only_appends and "a" not in mode:
         return
     call = phases.of_thread(phases.Phase.FORWARD)
-    if call and call.rewind and not _is_for_a_cache(mode):
+    if call and call.rewind and not _is_for_a_cache(file):
         call.obstacle = f"{source_line()} writes a file, and would do so in each turn"
         raise StoppedTurn(call.obstacle)
 
 
-def _is_for_a_cache(mode: str) -> bool:
+def _is_in_scratch_folder(file: Any) -> bool:
+    path = Path(os.fsdecode(file)).absolute()
+    return path.is_relative_to(tempfile.gettempdir()) or "cache" in str(path.parent).lower()
+
+
+def _is_for_a_cache(file: Any) -> bool:
     """Returns whether a compiler writes the file, or the operator of a library creates it.
 
     A cache that this misses costs one call its turns. That call then fills the cache.
     """
-    may_be_kernel = operand_log.active.is_paused and "a" not in mode  # inside an operator
+    is_in_operator = operand_log.active.is_paused
+    may_be_kernel = is_in_operator and file is not None and _is_in_scratch_folder(file)
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     callers = itertools.dropwhile(_is_of_seqsync, frames)
     for frame in itertools.takewhile(lambda x: not _is_of_seqsync(x), callers):
