@@ -28,7 +28,7 @@ from torch.nn import functional as F
 
 from seqsync.torch._core.attention import kept
 from seqsync.torch._core.attention.head_exchange import HeadExchanges, lasting_indices, new_indices
-from seqsync.torch._core.averaging.gradients import no_second_derivative
+from seqsync.torch._core.averaging.gradients import Adjoint
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._kernels import names, tiled, varlen
@@ -375,41 +375,32 @@ class DeviceAttention(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         ctx.site.step.check_in_backward()
         anchor = grads[0].new_empty(0).requires_grad_()  # the saved tensors have no graph
-        return *_Gradients.apply(ctx.site, anchor, *grads, *ctx.saved_tensors), None, None
+        return *Adjoint.apply(anchor, _backward, ctx.site, *grads, *ctx.saved_tensors), None, None
 
 
-class _Gradients(torch.autograd.Function):
-    """The backward pass of `DeviceAttention`, as a function that refuses its own."""
+@ranged("attention")
+def _backward(site: DeviceSite, *tensors: Tensor) -> tuple[Tensor | None, ...]:
+    """The backward pass of `DeviceAttention`."""
+    grad, kv, sinks, q, out, lse, number = tensors
+    backwards = iter(site.step.kernel_backwards[int(number)])
+    grad = padded(grad, q.shape[2])
+    d_sinks = None
+    with _without_autocast(q.device.type):
+        if site.splits_heads:
+            grad = site.gradient_to_heads(grad)
+        dq, dkv = _gradients(site, kv, [q, out, lse, _aligned(grad)], backwards)
+        if sinks is not None:
+            d_sinks = torch.zeros_like(sinks)
+            local_d_sinks = tiled.sink_gradient(site.local_sinks(sinks), out, lse, grad)
+            site.local_sinks(d_sinks).copy_(local_d_sinks)
+        if site.splits_heads:
+            grads = [dq, dkv]
+            del grad, dq, dkv
+            dqkv = site.gradients_to_tokens(grads)
+        else:
+            dqkv = site.unpadded([dq, *dkv.chunk(2, 1)])
 
-    @staticmethod
-    @ranged("attention")
-    def forward(
-        ctx: Any, site: DeviceSite, _: Tensor, *tensors: Tensor
-    ) -> tuple[Tensor | None, ...]:
-        grad, kv, sinks, q, out, lse, number = tensors
-        backwards = iter(site.step.kernel_backwards[int(number)])
-        grad = padded(grad, q.shape[2])
-        d_sinks = None
-        with _without_autocast(q.device.type):
-            if site.splits_heads:
-                grad = site.gradient_to_heads(grad)
-            dq, dkv = _gradients(site, kv, [q, out, lse, _aligned(grad)], backwards)
-            if sinks is not None:
-                d_sinks = torch.zeros_like(sinks)
-                local_d_sinks = tiled.sink_gradient(site.local_sinks(sinks), out, lse, grad)
-                site.local_sinks(d_sinks).copy_(local_d_sinks)
-            if site.splits_heads:
-                grads = [dq, dkv]
-                del grad, dq, dkv
-                dqkv = site.gradients_to_tokens(grads)
-            else:
-                dqkv = site.unpadded([dq, *dkv.chunk(2, 1)])
-
-        has_communicated = site.splits_heads or site.schedule.rounds
-        if not has_communicated:
-            site.step.group.transport.advance_buckets()
-        return *dqkv, d_sinks
-
-    @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> None:
-        raise no_second_derivative()
+    has_communicated = site.splits_heads or site.schedule.rounds
+    if not has_communicated:
+        site.step.group.transport.advance_buckets()
+    return *dqkv, d_sinks

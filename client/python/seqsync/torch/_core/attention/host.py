@@ -17,7 +17,7 @@ from torch import Tensor
 
 from seqsync.torch._core.attention import kept
 from seqsync.torch._core.attention.choice import HostKernels
-from seqsync.torch._core.averaging.gradients import no_second_derivative
+from seqsync.torch._core.averaging.gradients import Adjoint
 from seqsync.torch._core.step_state import StepState
 from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._kernels.options import Options
@@ -93,39 +93,29 @@ class HostAttention(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         ctx.site.step.check_in_backward()
-        return *_Gradients.apply(ctx.site, *grads, *ctx.saved_tensors), None, None
+        return *Adjoint.apply(None, _backward, ctx.site, *grads, *ctx.saved_tensors), None, None
 
 
-class _Gradients(torch.autograd.Function):
-    """The backward pass of `HostAttention`. With once_differentiable in its place, `autograd.grad`
-    would take the second derivative for zero."""
+@ranged("attention")
+def _backward(site: HostSite, grad: Tensor, *saved: Tensor) -> tuple[Tensor | None, ...]:
+    """The backward pass of `HostAttention`."""
+    q, k, v, sinks, out, lse, number = saved
+    layout = site.step.layout
+    planned = site.step.resume(site.layer).layout
+    transport = planned.group.transport
+    # Releasing later calls first turns a rank that skips their backward pass into an error.
+    while transport.published and transport.published[-1].number != int(number):
+        transport.release(transport.published[-1])
+    kv = transport.published[-1] if transport.published else site.publish(planned, k, v)
 
-    @staticmethod
-    @ranged("attention")
-    def forward(
-        ctx: Any, site: HostSite, grad: Tensor, *saved: Tensor
-    ) -> tuple[Tensor | None, ...]:
-        q, k, v, sinks, out, lse, number = saved
-        layout = site.step.layout
-        planned = site.step.resume(site.layer).layout
-        transport = planned.group.transport
-        # Releasing later calls first turns a rank that skips their backward pass into an error.
-        while transport.published and transport.published[-1].number != int(number):
-            transport.release(transport.published[-1])
-        kv = transport.published[-1] if transport.published else site.publish(planned, k, v)
+    rows = [layout.move(x, planned) for x in (q, out, lse, grad)]
+    dq, dk, dv, d_sinks = site.kernels.serving(kv).backward(kv, site.options, rows, sinks)
+    transport.release(kv)
+    del rows  # copies, if the plan has changed
 
-        rows = [layout.move(x, planned) for x in (q, out, lse, grad)]
-        dq, dk, dv, d_sinks = site.kernels.serving(kv).backward(kv, site.options, rows, sinks)
-        transport.release(kv)
-        del rows  # copies, if the plan has changed
-
-        if not site.layer.cross:
-            dk = planned.move(dk, layout)
-            dv = planned.move(dv, layout)
-        if d_sinks is not None:
-            d_sinks = d_sinks.to(sinks)
-        return planned.move(dq, layout), dk, dv, d_sinks
-
-    @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> None:
-        raise no_second_derivative()
+    if not site.layer.cross:
+        dk = planned.move(dk, layout)
+        dv = planned.move(dv, layout)
+    if d_sinks is not None:
+        d_sinks = d_sinks.to(sinks)
+    return planned.move(dq, layout), dk, dv, d_sinks

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from seqsync.torch._core.attention.device import DeviceSite, padded
 from seqsync.torch._core.attention.kept_kernels import keeping
-from seqsync.torch._core.averaging.gradients import no_second_derivative
+from seqsync.torch._core.averaging.gradients import Adjoint
 from seqsync.torch._internals.compat import sdpa_backend, unrecorded
 from seqsync.torch._kernels import fused, names
 from seqsync.torch._kernels.options import Options
@@ -284,19 +284,5 @@ def _adjoint(
     if not torch.is_grad_enabled():
         return exchange(site, *grads)
     anchor = grads[0].new_empty(0).requires_grad_()  # joins the graph even if no gradient has one
-    results: tuple[Tensor, ...] = _Adjoint.apply(anchor, exchange, site, *grads)
+    results: tuple[Tensor, ...] = Adjoint.apply(anchor, exchange, site, *grads)
     return results
-
-
-class _Adjoint(torch.autograd.Function):
-    """Runs the backward pass of an exchange, and refuses its own, as fused kernels do."""
-
-    @staticmethod
-    def forward(
-        ctx: Any, _: Tensor, exchange: Callable[..., tuple[Tensor, ...]], *arguments: object
-    ) -> tuple[Tensor, ...]:
-        return exchange(*arguments)
-
-    @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> None:
-        raise no_second_derivative()

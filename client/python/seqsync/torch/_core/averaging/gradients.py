@@ -16,6 +16,7 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -51,8 +52,20 @@ def from_shard() -> Error:
     )
 
 
-def no_second_derivative() -> UnsupportedError:
-    return UnsupportedError("attention has no second derivative; do not use create_graph=True")
+class Adjoint(torch.autograd.Function):
+    """Runs a backward pass of attention, and refuses its own, as fused kernels do.
+
+    With once_differentiable in its place, `autograd.grad` would take the second derivative for
+    zero. An `anchor` puts it into the graph even if none of the `arguments` has one.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, anchor: Tensor | None, run: Callable[..., Any], *arguments: Any) -> Any:
+        return run(*arguments)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> None:
+        raise UnsupportedError("attention has no second derivative; do not use create_graph=True")
 
 
 class _WeakHook:
