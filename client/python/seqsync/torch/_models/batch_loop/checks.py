@@ -15,6 +15,8 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import source_line
 
+_REMEDY = "clip the gradients and step after the loop over seqsync.torch.turns"
+
 
 def between_turns(what: str, remedy: str) -> UnsupportedError:
     return UnsupportedError(
@@ -25,7 +27,7 @@ def between_turns(what: str, remedy: str) -> UnsupportedError:
 
 
 @contextlib.contextmanager
-def refusing_steps(may_step: Callable[[], bool], remedy: str) -> Iterator[None]:
+def refusing_steps(may_step: Callable[[], bool], remedy: str = _REMEDY) -> Iterator[None]:
     """Raises at a step of any optimizer or scheduler of PyTorch, unless `may_step()`."""
 
     def check(stepping: object) -> None:
@@ -46,12 +48,12 @@ class Accumulated:
                 if p.requires_grad and p.grad is not None:
                     self._gradients.append((name, p, p.grad, compat.write_count(p.grad)))
 
-    def check(self, remedy: str) -> None:
+    def check(self) -> None:
         """Precedes the backward pass of the next turn."""
         for name, p, gradient, writes in self._gradients:
             if p.grad is not gradient or compat.write_count(gradient) != writes:
                 raise between_turns(
                     f"the gradient of {name} has been cleared or changed since the last backward "
                     "pass",
-                    f"call zero_grad() after the optimizer's step, and {remedy}",
+                    f"call zero_grad() after the optimizer's step, and {_REMEDY}",
                 )

@@ -19,7 +19,6 @@ from seqsync.torch._plan.workload import Speeds
 
 B = TypeVar("B")
 
-_REMEDY = "clip the gradients and step after the loop over seqsync.torch.turns"
 _after_early_exit = contextlib.ExitStack()  # refuses to step on a part of the gradients
 
 
@@ -74,7 +73,7 @@ def turns(
         raise Error(f"turns takes a torch.nn.Module or a list of them, not {type(model).__name__}")
     options = {"placement": placement, "split": split, "transport": transport, "speeds": speeds}
     options |= {"keep_attention": keep_attention, "tile_tokens": tile_tokens}
-    rotation = Rotation(models, cp_size, _REMEDY, **options)
+    rotation = Rotation(models, cp_size, **options)
     return _scaled_turns(rotation, batch)
 
 

@@ -44,17 +44,10 @@ class Rotation:
     Args:
         models: The script's models, in their wrappers.
         cp_size: The number of ranks in a group, or None for all.
-        remedy: Says where the script must step its optimizer, for error messages.
         options: Those of `Context`, and `keep_attention` and `tile_tokens`.
     """
 
-    def __init__(
-        self,
-        models: Sequence[nn.Module],
-        cp_size: int | None,
-        remedy: str,
-        **options: Any,
-    ) -> None:
+    def __init__(self, models: Sequence[nn.Module], cp_size: int | None, **options: Any) -> None:
         if process.loop_turn or running.turn:
             raise Error("turns cannot be nested")
         self.adapters = adapters_for(models, cp_size, **options)
@@ -67,19 +60,18 @@ class Rotation:
             adapter.has_loop = True
             adapter.is_watched = False
         self._models = list(models)
-        self._remedy = remedy
-        self._runtime = self.adapters[0].context.runtime
-        self.size = self._runtime.group.size
+        runtime = self.adapters[0].context.runtime
+        self._group = runtime.group
+        self.size = self._group.size
         self.index = 0  # of the running turn
         self.passes = 0  # backward passes that the running turn has begun
         self.is_in_call = False  # of a model
         self._passes_per_turn = 0  # as in the first
         self._has_split = False  # in the running turn
         self._accumulated: checks.Accumulated | None = None
-        self._device = streams.device_of(self._runtime.device)
+        self._device = streams.device_of(runtime.device)
         self._own_streams = streams.get_states(self._device)
-        self._buffers = Buffers(self._runtime.group, self._device)
-        self._changes = contextlib.ExitStack()  # undoes what the turns have set up
+        self._buffers = Buffers(self._group, self._device)
 
     @property
     def owner(self) -> int:
@@ -92,7 +84,7 @@ class Rotation:
 
     @property
     def is_own(self) -> bool:
-        return self.owner == self._runtime.group.rank
+        return self.owner == self._group.rank
 
     @property
     def is_complete(self) -> bool:
@@ -103,19 +95,19 @@ class Rotation:
         """Yields the batch of each rank of the group. Collective."""
         _check_no_graph(batch)
         own = pack((batch, self._own_streams), "the batch", to_send=True)
-        with self._changes:
-            self._changes.callback(self._give_back)
-            may_step = checks.refusing_steps(lambda: self.is_complete, self._remedy)
-            self._changes.enter_context(may_step)
-            self._changes.enter_context(wrappers.with_several_passes(self._models))
+        with contextlib.ExitStack() as changes:  # undoes what the turns have set up
+            changes.callback(self._give_back)
+            may_step = checks.refusing_steps(lambda: self.is_complete)
+            changes.enter_context(may_step)
+            changes.enter_context(wrappers.with_several_passes(self._models))
             for index in range(self.size):
                 self.index = index
                 self._serve_reads()
                 if index == 0:
-                    shared = unlike_gpus.shared_draws(self._runtime.group, self._device)
-                    self._changes.enter_context(shared)
+                    shared = unlike_gpus.shared_draws(self._group, self._device)
+                    changes.enter_context(shared)
                 sent = own if self.is_own else None
-                received = broadcast(self._runtime.group, self.owner, sent, self._device)
+                received = broadcast(self._group, self.owner, sent, self._device)
                 theirs, their_streams = received.unpack()
                 streams.set_states(self._device, their_streams)
                 with self._turn():
@@ -136,7 +128,10 @@ class Rotation:
         process.loop_turn = self._around_call
         with contextlib.nullcontext() if self.is_last else wrappers.accumulating(self._models):
             yield
-        self._note_results()
+        if self.is_own:
+            self._own_streams = streams.get_states(self._device)
+        if self.passes and not self.is_last:
+            self._accumulated = checks.Accumulated(self._models)
         self._buffers.undo_turn(self.is_own)
 
     @contextlib.contextmanager
@@ -144,18 +139,15 @@ class Rotation:
         if not self._has_split:
             self._has_split = True
             _repeated_work.begin_first_call()
-        with self.naming_owner(), self._buffers.watching(module, self.owner):
+        with naming_owner(self._group, self.owner), self._buffers.watching(module, self.owner):
             with patched(self, "is_in_call", True):
                 yield
-
-    def naming_owner(self) -> contextlib.AbstractContextManager[None]:
-        return naming_owner(self._runtime.group, self.owner)
 
     @contextlib.contextmanager
     def backward_pass(self) -> Iterator[None]:
         """Surrounds each backward pass that adds to the gradients of the parameters."""
         if self._accumulated:
-            self._accumulated.check(self._remedy)
+            self._accumulated.check()
             self._accumulated = None
         self.passes += 1
         if not self._has_split:
@@ -163,16 +155,10 @@ class Rotation:
                 "a training step has split no call, so every rank repeats the work of its group; "
                 "seqsync splits the calls of the models that it was given"
             )
-        with self.naming_owner():
+        with naming_owner(self._group, self.owner):
             yield
         if self.passes == 1 and self._has_split:
             _repeated_work.end_backward(self.size)
-
-    def _note_results(self) -> None:
-        if self.is_own:
-            self._own_streams = streams.get_states(self._device)
-        if self.passes and not self.is_last:
-            self._accumulated = checks.Accumulated(self._models)
 
     def _give_back(self) -> None:
         process.loop_turn = None
