@@ -552,13 +552,13 @@ class Adapter(AdapterState):
         return not self.is_frozen
 
 
-def install_adapter(adapter: Adapter, is_elastic: bool) -> None:
+def install_adapter(adapter: Adapter) -> None:
     context = adapter.context
     model = context.module
     if adapter.samples_differ:
         replicas.check_not_lazy(model, "ranks that have different samples")
     adapter.install()
-    if not is_elastic:
+    if not context.runtime.min_ranks:
         # After this first handshake, a rank that calls a submodule alone is noticed.
         adapter.reads.serve(Intent.CONTINUE)
     if not hasattr(model, "no_sync"):

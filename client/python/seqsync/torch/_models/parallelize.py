@@ -166,7 +166,7 @@ def parallelize(
     context = Context(model, same_rng=not per_rank_batches, **options)
     memory_options.apply(context)
     adapter_class = SeparateAdapter if is_separate else Adapter
-    install_adapter(adapter_class(context, bool(per_rank_batches)), is_elastic=bool(min_ranks))
+    install_adapter(adapter_class(context, bool(per_rank_batches)))
     if accelerator is not None:
         from seqsync.integrations import accelerate
 

@@ -231,7 +231,7 @@ def _adapter_for(
         context = kind(module, same_rng=False, average_gradients=False, cp_size=cp_size, **options)
         memory_options.apply(context)
         adapter = TurnAdapter(context, per_rank=False)
-        install_adapter(adapter, is_elastic=False)
+        install_adapter(adapter)
     name = type(module).__name__
     if not isinstance(adapter, TurnAdapter):
         raise Error(f"{name} cannot train in turns after parallelize; remove that call")
