@@ -170,8 +170,7 @@ def planned(
         # A query without keys puts all its weight on the sink, and so gives zeros.
         keys = call.memo(("sinks", keys), keys.with_zeros)
     options = _planned_options(kind, known, module, arguments.options)
-    own_call = own_function.AttentionCall(original, module, arguments.options, arguments.is_causal)
-    script = own_function.BY_KIND[kind](own_call)
+    script = own_function.BY_KIND[kind](original, module, arguments.options, arguments.is_causal)
     script.has_dense_mask = kind == "sdpa" and arguments.mask is not None
     counted_as = "sdpa" if windows else kind  # one process has no weights between two windows
     output = observe(

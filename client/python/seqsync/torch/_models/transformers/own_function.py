@@ -41,16 +41,16 @@ class _ModuleOfRank:
         return getattr(self._module, name)
 
 
-@dataclasses.dataclass
-class AttentionCall:
-    """A call of an attention function, without its operands."""
+@dataclasses.dataclass(eq=False)
+class _AttentionCall:
+    """A call of an attention function, without its operands. Each kind has a subclass."""
 
     original: Callable[..., tuple[Tensor, Tensor | None]]
     module: nn.Module
     options: dict[str, Any]
     is_causal: bool
 
-    def run(
+    def _call(
         self, q: Tensor, k: Tensor, v: Tensor, mask: object, sinks: Tensor | None, **changes: Any
     ) -> Tensor:
         """Takes [samples, heads, tokens, head_dim]. Returns [samples, tokens, heads, head_dim]."""
@@ -75,19 +75,13 @@ def flash_varlen_of(module: Any) -> Callable[..., Any]:
     return function
 
 
-class _Sdpa(Sdpa):
-    def __init__(self, call: AttentionCall) -> None:
-        self._call = call
-
+class _Sdpa(_AttentionCall, Sdpa):
     def on_batch(self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, run: Run) -> Tensor:
-        return self._call.run(q, k, v, None, sinks, is_causal=run.is_causal)
+        return self._call(q, k, v, None, sinks, is_causal=run.is_causal)
 
 
-class _Eager(DenseAttention):
+class _Eager(_AttentionCall, DenseAttention):
     """It stores its weights, so fused kernels replace it on long sequences, and on CPUs."""
-
-    def __init__(self, call: AttentionCall) -> None:
-        self._call = call
 
     def kernel(self, problem: Problem) -> str:
         return names.PRODUCTS
@@ -101,27 +95,24 @@ class _Eager(DenseAttention):
         if not run.is_full:
             hidden = q.new_full((1, 1, run.length, run.length), torch.finfo(q.dtype).min)
             mask = hidden.triu(run.right + 1) + hidden.tril(-run.left - 1)
-        return self._call.run(q, k, v, mask, sinks)
+        return self._call(q, k, v, mask, sinks)
 
 
-class _Flash(ScriptAttention):
+class _Flash(_AttentionCall, ScriptAttention):
     is_flash = True
 
-    def __init__(self, call: AttentionCall) -> None:
-        self._call = call
-
     def kernel(self, problem: Problem) -> str:
-        return flash_library.name_of(flash_varlen_of(self._call.module))
+        return flash_library.name_of(flash_varlen_of(self.module))
 
     def serves(self, problem: Problem, sequences: WholeSequences, heads: int) -> bool:
-        window = self._call.options.get("sliding_window")
+        window = self.options.get("sliding_window")
         left, right = window if isinstance(window, tuple) else [window and window - 1] * 2
-        return sequences.has_sides(left, 0 if self._call.is_causal else right)
+        return sequences.has_sides(left, 0 if self.is_causal else right)
 
     def __call__(
         self, q: Tensor, k: Tensor, v: Tensor, sinks: Tensor | None, sequences: WholeSequences
     ) -> Tensor:
-        changes: dict[str, object] = {"is_causal": self._call.is_causal}
+        changes: dict[str, object] = {"is_causal": self.is_causal}
         samples = sequences.runs[0].samples
         if len(sequences.runs) > 1:
             samples = 1
@@ -130,22 +121,19 @@ class _Flash(ScriptAttention):
             changes.update(max_length_q=sequences.longest, max_length_k=sequences.longest)
         q, k, v = (x.unflatten(0, (samples, -1)).transpose(1, 2) for x in (q, k, v))
         with entered(None):
-            return self._call.run(q, k, v, None, sinks, **changes).flatten(0, 1)
+            return self._call(q, k, v, None, sinks, **changes).flatten(0, 1)
 
     def for_merging(self, options: Options) -> Options:
         by_default = os.environ.get("FLASH_ATTENTION_DETERMINISTIC") == "1"  # as in transformers
         return dataclasses.replace(
             options,
-            flash_varlen=flash_varlen_of(self._call.module),
-            deterministic=self._call.options.get("deterministic", by_default),
+            flash_varlen=flash_varlen_of(self.module),
+            deterministic=self.options.get("deterministic", by_default),
         )
 
 
-class _Flex(ScriptAttention):
+class _Flex(_AttentionCall, ScriptAttention):
     """FlexAttention has no backward pass on CPUs."""
-
-    def __init__(self, call: AttentionCall) -> None:
-        self._call = call
 
     def kernel(self, problem: Problem) -> str:
         return names.FLEX
@@ -160,7 +148,7 @@ class _Flex(ScriptAttention):
         mask = mask_for(sequences, ("flex", q.device), build)
         q, k, v = (x.transpose(0, 1)[None] for x in (q, k, v))
         with entered(None):  # so that its graph goes to the compiler unchanged
-            return self._call.run(q, k, v, mask, sinks)[0]
+            return self._call(q, k, v, mask, sinks)[0]
 
 
 def _block_mask(sequences: WholeSequences, device: torch.device) -> object:
@@ -192,7 +180,7 @@ def _block_mask(sequences: WholeSequences, device: torch.device) -> object:
     return BlockMask.from_kv_blocks(*tables, **options)
 
 
-BY_KIND: dict[str, Callable[[AttentionCall], ScriptAttention]] = {
+BY_KIND: dict[str, Callable[..., ScriptAttention]] = {
     "sdpa": _Sdpa,
     "eager": _Eager,
     "flash": _Flash,
