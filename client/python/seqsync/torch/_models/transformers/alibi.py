@@ -25,6 +25,7 @@ from seqsync._patching import patched
 from seqsync.torch._internals.compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.transformers import padding, script_code, sources
+from seqsync.torch._models.transformers.attention_functions import has_holes
 from seqsync.torch._models.transformers.scope import ModelScope
 from seqsync.torch._models.wrap import follow_class
 from seqsync.torch._sharded.attention.masks import Keys, MaskInfo
@@ -213,12 +214,6 @@ def _keys(call: SplitCall, mask: object) -> Keys | None:
     if keys is None:
         return None
     # The models count padding between tokens as distance in their own ways.
-    if not call.memo(("one range", keys), lambda: _is_one_range(keys.valid)):
+    if call.memo(("holes", keys), lambda: has_holes(keys.valid)):
         return None
     return keys
-
-
-def _is_one_range(valid: Tensor) -> bool:
-    """Returns whether the samples have padding only at their ends."""
-    edges = F.pad(valid.int(), (1, 1)).diff().abs().sum(1)
-    return bool((edges <= 2).all())

@@ -303,7 +303,7 @@ def _flash_keys(
         if padding is not None:  # transformers then ignores documents
             valid = valid & full_tensor(padding).bool().cpu()
             is_windowed = left < tokens - 1 or 0 < right < tokens - 1
-            if is_windowed and _has_holes(valid):  # the kernel's window does not count padding
+            if is_windowed and has_holes(valid):  # the kernel's window does not count padding
                 return None
             return keys_in_documents(token == 0, valid, left, right)
         is_start = _flash_starts(token, valid, options, is_joined=original_tokens is not None)
@@ -373,7 +373,7 @@ def joined_documents(
     }
 
 
-def _has_holes(valid: Tensor) -> bool:
+def has_holes(valid: Tensor) -> bool:
     """Returns whether any sample has padding between its tokens."""
     runs = valid[:, 0] + (valid[:, 1:] & ~valid[:, :-1]).sum(1)
     return bool((runs > 1).any())

@@ -32,6 +32,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.averaging import experts, owners
 from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._internals import compat
+from seqsync.torch._models.agreement import device_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Hints
 from seqsync.torch._models.transformers import script_code
@@ -326,7 +327,7 @@ class _SavedValues:
         tensors = tensors_of(inputs)
         for name, x in tensors.items():
             self._watch(name, local_template(x) if type(x) is Sharded else x)
-        device = _compute_device([*tensors.values(), *model.parameters()])
+        device = device_of(model, tensors.values())
         self._restore_streams = streams.snapshot(device)
         self._restore_fsdp = compat.save_fsdp_phases(model)
         for module in model.modules():
@@ -361,11 +362,3 @@ class _SavedValues:
             table.update(entries)
         for buffer, value in self._buffers:
             buffer.data = value
-
-
-def _compute_device(tensors: list[Tensor]) -> torch.device:
-    """Returns the first accelerator that has one of `tensors`, or else the CPU."""
-    for x in tensors:
-        if x.device.type not in ("cpu", "meta"):
-            return x.device
-    return torch.device("cpu")

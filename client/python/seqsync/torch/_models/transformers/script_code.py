@@ -205,8 +205,7 @@ def callables_of(owner: object) -> dict[str, object]:
 
 
 def _is_library(module_name: str) -> bool:
-    package, _, _ = module_name.partition(".")
-    return package in _LIBRARIES
+    return _packages.package_of(module_name) in _LIBRARIES
 
 
 def _attributes(owner: object, ignored: Set[str] = _OUTSIDE_FORWARD) -> list[object]:
