@@ -25,10 +25,10 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.averaging import owners
 from seqsync.torch._core.consistency import replicas
-from seqsync.torch._core.consistency.descriptions import describe_batch
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._models import model_state
+from seqsync.torch._models.sending.snapshot import descriptions_of
 from seqsync.torch._models.wrap import Args, Kwargs
 from seqsync.torch._sharded.interop.custom import whole
 from seqsync.torch._transport.group import Group
@@ -256,7 +256,7 @@ class Comparison:
 
         # Ranks may reach different leaves, so these are matched by their values. Equal ones add up.
         local: dict[str, Tensor] = {}
-        descriptions = describe_batch({str(i): x for i, x in enumerate(leaves)}).values()
+        descriptions = descriptions_of(dict(enumerate(leaves))).values()
         for description, gradient in zip(descriptions, gradients, strict=True):
             name = f"a tensor outside the model ({description})"
             local[name] = local.get(name, 0) + gradient

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from seqsync import _packages
 from seqsync.errors import warn
 from seqsync.torch._core import containers
-from seqsync.torch._core.structure import Leaf, leaves_of, tensors_of
+from seqsync.torch._core.structure import Leaf, tensors_of
 from seqsync.torch._transport.memory import checksum, checksums
 
 # Their `repr` shows their value.
@@ -66,18 +66,6 @@ def describe(leaves: list[Leaf]) -> dict[str, Description]:
             text = _show(value) or type(value).__name__
             descriptions[path] = Description(text, is_data=is_literal and not in_object)
     return descriptions
-
-
-def describe_batch(values: Mapping[str, object]) -> dict[str, str]:
-    """Returns one text for each of `values`, by name."""
-    names = list(values)
-    texts: list[list[str]] = [[] for _ in names]
-    # Inside a tuple, a scalar is a leaf of its own even in a long list.
-    leaves = leaves_of([(x,) for x in values.values()]) if values else []
-    for path, description in describe(leaves).items():
-        number, _, rest = path.partition(".")
-        texts[int(number)].append(f"{rest}: {description.text}")
-    return {name: ", ".join(each) for name, each in zip(names, texts, strict=True)}
 
 
 def _is_array(value: object) -> bool:

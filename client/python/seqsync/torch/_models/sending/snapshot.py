@@ -30,7 +30,8 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from seqsync.torch._core.consistency.descriptions import describe_batch
+from seqsync.torch._core.consistency.descriptions import describe
+from seqsync.torch._core.structure import leaves_of
 from seqsync.torch._models.sending import contents
 from seqsync.torch._transport.group import Group
 
@@ -131,8 +132,13 @@ class StateSnapshot:
 
 def descriptions_of(values: Mapping[Any, object]) -> dict[Any, str]:
     """Returns a text for each of `values`, which is the same on ranks that have equal values."""
-    texts = describe_batch({str(i): x for i, x in enumerate(values.values())})
-    return dict(zip(values, texts.values(), strict=True))
+    texts: list[list[str]] = [[] for _ in values]
+    # Inside a tuple, a scalar is a leaf of its own even in a long list.
+    leaves = leaves_of([(x,) for x in values.values()]) if values else []
+    for path, description in describe(leaves).items():
+        number, _, rest = path.partition(".")
+        texts[int(number)].append(f"{rest}: {description.text}")
+    return {name: ", ".join(each) for name, each in zip(values, texts, strict=True)}
 
 
 def differing(group: Group, descriptions: Mapping[Any, object]) -> set[Any]:
