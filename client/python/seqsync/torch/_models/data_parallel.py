@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 import torch
 from torch import nn
 
 from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
+from seqsync.torch._core.jobs import GroupPosition
 from seqsync.torch._models.adapter import Adapter
 
 
-class _DataParallel(NamedTuple):
-    rank: int
-    size: int
-
-
-def _data_parallel(model: nn.Module | Context) -> _DataParallel:
+def _data_parallel(model: nn.Module | Context) -> GroupPosition:
+    """With `per_rank_batches`, each rank counts as a group of its own."""
     if isinstance(model, Context):
         runtime = model.runtime
         per_rank = False
@@ -28,8 +23,8 @@ def _data_parallel(model: nn.Module | Context) -> _DataParallel:
     group_index, group_count = runtime.groups
     group = runtime.group
     if per_rank:
-        return _DataParallel(group_index * group.size + group.rank, group_count * group.size)
-    return _DataParallel(group_index, group_count)
+        return GroupPosition(group_index * group.size + group.rank, group_count * group.size)
+    return runtime.groups
 
 
 def data_parallel_rank(model: nn.Module | Context) -> int:
@@ -50,7 +45,7 @@ def data_parallel_rank(model: nn.Module | Context) -> int:
         rank = seqsync.torch.data_parallel_rank(model)
         sampler = torch.utils.data.DistributedSampler(dataset, size, rank)
     """
-    return _data_parallel(model).rank
+    return _data_parallel(model).number
 
 
 def data_parallel_size(model: nn.Module | Context) -> int:
@@ -65,7 +60,7 @@ def data_parallel_size(model: nn.Module | Context) -> int:
     Raises:
         Error: The model is not parallelized.
     """
-    return _data_parallel(model).size
+    return _data_parallel(model).total
 
 
 def share_random_state(model: nn.Module) -> None:
