@@ -99,6 +99,13 @@ class AdapterState:
             with unlike_gpus.own_draws():
                 yield
 
+    def ended_call(self) -> SplitCall:
+        """Returns a call that has computed nothing, since every sharded tensor belongs to one."""
+        call = SplitCall(self.context)
+        call.reads = self.reads
+        call.in_forward = False
+        return call
+
     def explain(self) -> Report:
         """Prints and returns the report of the latest step."""
         call = self.latest

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.consistency.inputs import are_equal
 from seqsync.torch._models.adapter import Adapter
-from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.tensor import from_local, full_tensor, to_local
 
 
@@ -47,7 +47,10 @@ def shard(model: nn.Module, x: Tensor, dim: int) -> Tensor:
         raise UnsupportedError("shard takes a tensor without a gradient; pass x.detach()")
 
     x = full_tensor(x)
-    call = running.call or _ended_call(adapter)
+    if not running.call:
+        adapter.context.runtime.serve_reads()  # another rank may still be reading alone
+        adapter.context.runtime.jobs.reopen_if_closed()
+    call = running.call or adapter.ended_call()
     if not are_equal(call.group, {"x": x, "dim": dim}):
         raise Error("shard: the ranks pass different tensors or axes; start from torch.zeros")
     axes = (dim % x.ndim,)
@@ -56,13 +59,3 @@ def shard(model: nn.Module, x: Tensor, dim: int) -> Tensor:
     result = from_local(call, local, axes, placement)
     adapter.reads.share(result)
     return result
-
-
-def _ended_call(adapter: Adapter) -> SplitCall:
-    """Returns a call that has computed nothing, since every sharded tensor belongs to one."""
-    adapter.context.runtime.serve_reads()  # another rank may still be reading alone
-    adapter.context.runtime.jobs.reopen_if_closed()
-    call = SplitCall(adapter.context)
-    call.reads = adapter.reads
-    call.in_forward = False
-    return call

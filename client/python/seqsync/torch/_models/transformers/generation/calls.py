@@ -107,10 +107,7 @@ def _begin(
     state = {"the length of the KV cache": [0 if cache is None else cache.get_seq_length()]}
     if difference := agreement.begin_call(adapter, model, inputs | state).options:
         raise Error(f"in a call with a sharded KV cache, {difference}", "BATCH_MISMATCH")
-    call = SplitCall(adapter.context)
-    call.reads = adapter.reads
-    call.in_forward = False
-    return call
+    return adapter.ended_call()
 
 
 def _without_compiler() -> contextlib.AbstractContextManager[object]:
