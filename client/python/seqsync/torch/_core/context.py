@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync._launching import launch
+from seqsync._patching import patched
 from seqsync._session import claim, launched_ranks
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _released
@@ -191,17 +192,12 @@ class Context(Settings):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         options = _released.CONTEXT_DEFAULTS | state
-        layers = options.pop("layers")
-        weight_shapes = options.pop("weight_shapes", {})
-        keeps_attention = options.pop("keep_attention", False)
-        tile_tokens = options.pop("tile_tokens", None)
-        same_rng = options.pop("same_rng", False)
+        self.runtime = Runtime(self, Counter(options.pop("layers")))
+        self.runtime.jobs.shares_streams = options.pop("same_rng", False)
+        self.runtime.keeps_attention = options.pop("keep_attention", False)
+        self.runtime.tile_tokens = options.pop("tile_tokens", None)
+        self.runtime.weights.shapes = options.pop("weight_shapes", {})
         vars(self).update(options)
-        self.runtime = Runtime(self, Counter(layers))
-        self.runtime.jobs.shares_streams = same_rng
-        self.runtime.keeps_attention = keeps_attention
-        self.runtime.tile_tokens = tile_tokens
-        self.runtime.weights.shapes = weight_shapes
 
     def step(
         self,
@@ -260,13 +256,8 @@ class Context(Settings):
             A context manager. Backward passes inside it leave `.grad` unaveraged until the next one
             outside.
         """
-        gradients = self.runtime.backward.gradients
-        was_enabled = gradients.enabled
-        gradients.enabled = False
-        try:
+        with patched(self.runtime.backward.gradients, "enabled", False):
             yield
-        finally:
-            gradients.enabled = was_enabled
 
     @contextlib.contextmanager
     def local_rng(
