@@ -9,6 +9,7 @@ In any of the three, the step may communicate: a checkpoint repeats its attentio
 
 from __future__ import annotations
 
+import dataclasses
 import weakref
 from collections import Counter
 from collections.abc import Hashable
@@ -67,29 +68,22 @@ def outer_checkpoint_error(problem: str) -> UnsupportedError:
     )
 
 
+@dataclasses.dataclass(eq=False)
 class StepState:
     """A batch, its layout, and how far its passes have come. Creating it is collective."""
 
-    def __init__(
-        self,
-        batch: Batch,
-        settings: Settings,
-        jobs: Jobs,
-        backward: BackwardPasses,
-        dropout: Dropout,
-        keeps_attention: bool,
-        kernel_choices: KernelChoices,
-    ) -> None:
-        self.settings = settings
-        self.jobs = jobs
-        self.backward = backward
-        self.dropout = dropout
-        self.keeps_attention = keeps_attention
-        self.kernel_choices = kernel_choices
-        self.group = jobs.group
-        self.batch = batch
+    batch: Batch
+    settings: Settings
+    jobs: Jobs
+    backward: BackwardPasses
+    dropout: Dropout
+    keeps_attention: bool
+    kernel_choices: KernelChoices
+
+    def __post_init__(self) -> None:
+        self.group = self.jobs.group
         # Shards keep the layout of the first plan, even if a later plan has another.
-        self.layout = jobs.plan(batch).layout
+        self.layout = self.jobs.plan(self.batch).layout
         self.layer_calls: Counter[Layer] = Counter()  # of the forward pass
         self.attention_choices: dict[Hashable, AttentionChoice] = {}
         self.kernel_backwards: list[list[Backward]] = []  # of each attention call on the device

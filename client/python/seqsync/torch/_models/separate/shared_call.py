@@ -10,6 +10,7 @@ parameter. The parts add up to the owner's gradient, so the mean over all ranks 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import itertools
 from collections.abc import Callable, Iterator, Sequence
@@ -198,43 +199,36 @@ class _WithWholeResults(Family):
         return self._results.unpack(tensors)
 
 
+@dataclasses.dataclass(eq=False)
 class _OutputGradients:
     """Begins the backward pass of a call."""
 
-    def __init__(
-        self,
-        subgroups: Subgroups,
-        members: _Members,
-        module: nn.Module,
-        state: LentState,
-        first: int,
-    ) -> None:
-        self._subgroups = subgroups
-        self._members = members
-        self._module = module
-        self._state = state
-        self._first_number = first  # of the call's autograd nodes
+    subgroups: Subgroups
+    members: _Members
+    module: nn.Module
+    state: LentState
+    first_number: int  # of the call's autograd nodes
 
     def __call__(self, grads: Grads, roots: Sequence[Node]) -> Grads:
         try:
             grads = self._from_owner(grads)
         except BaseException as error:
-            self._subgroups.abort(error)
+            self.subgroups.abort(error)
             raise
-        ranks = self._members.group.size
+        ranks = self.members.group.size
         hooks = contextlib.ExitStack()
-        hooks.enter_context(graph.dividing_gradients(roots, grads, self._first_number, ranks))
+        hooks.enter_context(graph.dividing_gradients(roots, grads, self.first_number, ranks))
         compat.after_backward(hooks.close)
 
-        changes = self._subgroups.after_backward
+        changes = self.subgroups.after_backward
         changes.close()
-        changes.enter_context(self._state.installed())
-        changes.enter_context(graph.dividing_inner_passes(self._module, ranks))
+        changes.enter_context(self.state.installed())
+        changes.enter_context(graph.dividing_inner_passes(self.module, ranks))
         compat.after_backward(changes.close)  # `autograd.grad` may stop before the inputs
         return grads
 
     def _from_owner(self, grads: Grads) -> Grads:
-        members = self._members
+        members = self.members
         if torch.is_grad_enabled():
             raise UnsupportedError(
                 'a split call with per_rank_batches="separate" has no second derivative; for '
