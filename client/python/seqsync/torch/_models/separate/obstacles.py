@@ -7,12 +7,9 @@ finds them in time. If one shows later, in a split call, that call raises or war
 from __future__ import annotations
 
 import contextlib
-import random
-import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 
-import torch
 from torch import Tensor, nn
 
 from seqsync import _patches
@@ -21,6 +18,7 @@ from seqsync.torch._core.averaging import owners
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
 from seqsync.torch._models import hooks
+from seqsync.torch._models.sending.contents import GENERATORS
 from seqsync.torch._models.sending.objects import holders_of
 from seqsync.torch._models.sending.packing import ValueWatch, pack
 from seqsync.torch._models.separate import graph
@@ -80,10 +78,7 @@ def _hooked_parameter(context: Context, *kinds: Callable[[Tensor], list[object]]
 
 
 def _has_generator(module: nn.Module) -> bool:
-    kinds: tuple[type, ...] = torch.Generator, random.Random
-    if numpy := sys.modules.get("numpy.random"):
-        kinds += numpy.Generator, numpy.RandomState
-    return any(isinstance(value, kinds) for value in vars(module).values())
+    return any(isinstance(value, GENERATORS) for value in vars(module).values())
 
 
 class Trial:

@@ -22,11 +22,9 @@ class Subgroup:
 
     def __init__(self, parent: Context, ranks: range, name: str) -> None:
         self.ranks = ranks
-        self.context = copy.copy(parent)
+        self.context = copy.copy(parent)  # without a process group, which stays the script's
         self.context.average_gradients = False
         self.context.wire_format = "f32"
-        if not isinstance(parent.transport, str):  # a process group, which stays the script's
-            self.context.transport = "device"
         runtime = self.context.runtime
         runtime.jobs.subgroup = ranks
         runtime.jobs.name = name
