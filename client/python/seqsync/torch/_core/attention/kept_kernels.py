@@ -17,7 +17,6 @@ from torch import Tensor
 from seqsync.torch._core import streams
 from seqsync.torch._core.attention import kept
 from seqsync.torch._internals import compat
-from seqsync.torch._transport.memory import checksum
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -58,7 +57,7 @@ class _KeepingKernels(compat.TorchDispatchMode):
             return *func(*args, **kwargs), streams.torch_states(device)
 
         # From an equal random state, the kernel would draw equal masks and leave an equal state.
-        state = tuple(map(checksum, streams.torch_states(device)))
+        state = tuple(streams.torch_digests(device))
         *results, states = self._slot.compute((key, state), kernel)
         streams.restore_torch(device, states)
         return tuple(results)

@@ -368,14 +368,6 @@ def _check_per_head(name: str, x: Tensor, q: Tensor) -> None:
         raise Error(f"{name} has shape {tuple(x.shape)}; it must be ({q.shape[1]},), one per head")
 
 
-def _check_dtype(x: Tensor) -> None:
-    if x.dtype not in (torch.float32, torch.bfloat16, torch.float16):
-        raise UnsupportedError(
-            f"attention accumulates in float32 and cannot serve {x.dtype}; "
-            "use float32, bfloat16 or float16"
-        )
-
-
 def _listed(shapes: tuple[torch.Size, ...]) -> str:
     return ", ".join(str(tuple(shape)) for shape in shapes)
 
@@ -395,4 +387,8 @@ def check_heads(q: Tensor, k: Tensor, v: Tensor) -> None:
             f"head_dim of k, but their shapes are {_listed(shapes)}"
         )
     for x in (q, k, v):
-        _check_dtype(x)
+        if x.dtype not in (torch.float32, torch.bfloat16, torch.float16):
+            raise UnsupportedError(
+                f"attention accumulates in float32 and cannot serve {x.dtype}; "
+                "use float32, bfloat16 or float16"
+            )

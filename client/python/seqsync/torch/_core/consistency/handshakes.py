@@ -26,7 +26,7 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from torch import Tensor
@@ -105,11 +105,9 @@ class Handshakes(abc.ABC):
     def _session(self) -> _session.Session:
         return self.runtime.jobs.current.session
 
-    @contextlib.contextmanager
-    def exclusive(self) -> Iterator[None]:
+    def exclusive(self) -> contextlib.AbstractContextManager[object]:
         """Keeps the background thread out of a handshake and of the transfers that follow it."""
-        with self._session.lock:
-            yield
+        return self._session.lock
 
     def before_collective(self, intent: Intent = Intent.CONTINUE) -> None:
         """Precedes the first collective of a pass, which no rank that still reads could match."""
