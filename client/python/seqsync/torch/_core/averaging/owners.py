@@ -178,7 +178,12 @@ def _is_divided(parameter: Tensor) -> bool:
 def _wrapped_parameters() -> set[int]:
     """Returns the ids of the parameters of all DDP and FSDP modules in this process.
 
+    Nothing leads from a parameter to its DDP, which may be older than the import of seqsync.
     Scanning all objects is slow, but happens at most once for a parameter.
+
+    Nothing checks the result. It misses a wrapper that is built later or hidden by `gc.freeze`,
+    whose parameters seqsync may then average too. It includes one that the script never calls,
+    whose parameters are then neither averaged nor compared, unless they are in the model.
     """
     wrapped: set[int] = set()
     if not launch.distributed():

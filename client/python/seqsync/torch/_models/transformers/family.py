@@ -232,7 +232,9 @@ def _contains_attention(module: nn.Module) -> bool:
 def _is_attention(module: nn.Module) -> bool:
     """Returns whether `module` seems to call an attention function that can be planned.
 
-    This only chooses the layout of a stack. Its operators are right in any layout.
+    Only a call would tell, but the layers are wrapped before the first one. Nothing checks the
+    guess, since it only chooses the layout of a stack and, in an elastic job, its random streams.
+    Operators are right in any layout, so a mistake costs time and memory.
     """
     code = getattr(inspect.unwrap(type(module).forward), "__code__", None)
     uses_interface = code is not None and "ALL_ATTENTION_FUNCTIONS" in code.co_names

@@ -4,6 +4,11 @@ transformers copies code between its models instead of sharing it. Comparing sou
 that is right for one model serve all copies, and no function that differs:
 
     is_copy(MistralMLP.forward, "llama", "LlamaMLP.forward")    # True
+
+A function whose source differs or is missing is no copy, and runs under the ordinary rules.
+script_code.py finds patches of the global names in a source. But two things are trusted: that a
+file has the code that Python has loaded, and that the known model, here Llama, still suits the
+shortcut. An untested version draws a warning. Only `verify` catches an edit of that model's file.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ class Definition(NamedTuple):
     """What the source of a function says."""
 
     name: str  # with that of its class, if it is a method
-    text: str  # equal for copies that differ only in comments and annotations
+    text: str  # equal for copies that differ only in comments, annotations and defaults
     references: frozenset[tuple[str, ...]]  # such as ("nn", "functional", "softmax")
     strings: frozenset[str]  # its string literals
 
