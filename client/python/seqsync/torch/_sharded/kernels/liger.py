@@ -22,11 +22,8 @@ def _norm(kernel: KernelCall) -> object:
 
 def _rotary(kernel: KernelCall) -> object:
     """The kernel rotates in place if the memory is in the order [samples, tokens, heads, dim]."""
-    if not begin_split(kernel):
-        return NotImplemented
-    split = choose_split(kernel)
-    if split is None:
-        return kernel.decline("its tokens are too few to split, or fewer than those of cos")
+    begin_split(kernel)
+    split = choose_split(kernel, "its tokens are too few to split, or fewer than those of cos")
     copies = {}
     for name in "q", "k":
         operand = kernel.operands[name]

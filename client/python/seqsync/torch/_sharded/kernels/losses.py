@@ -14,7 +14,7 @@ from torch import Tensor
 
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.kernels import row_losses
-from seqsync.torch._sharded.kernels.pattern import KernelCall
+from seqsync.torch._sharded.kernels.pattern import Declined, KernelCall
 from seqsync.torch._sharded.kernels.reduced import (
     add_shares,
     local_reduction,
@@ -35,19 +35,17 @@ def _reduced(kernel: KernelCall, labels: str = "target", class_weights: str = ""
     arguments = kernel.arguments
     reduction = arguments.get("reduction", "mean")
     if reduction not in ("sum", "mean", "batchmean"):
-        return kernel.decline(f"its rule does not know the argument reduction={reduction!r}")
+        raise Declined(f"its rule does not know the argument reduction={reduction!r}")
     target = full_tensor(arguments.get(labels))
     is_counted = _counted_rows(kernel, target)
     weights = is_counted
     if arguments.get(class_weights) is not None and reduction != "sum":
         if arguments.get("lse_square_scale"):
-            return kernel.decline("class weights and a z-loss give its mean two divisors")
+            raise Declined("class weights and a z-loss give its mean two divisors")
         by_class = full_tensor(arguments[class_weights]).detach()
         weights = by_class[target.where(is_counted, 0)] * is_counted
 
     split = split_rows(kernel, is_counted)
-    if split is None:
-        return NotImplemented
     reduction, share = local_reduction(reduction, weights, split)
     changes = {"reduction": reduction} if "reduction" in arguments else {}
     result = add_shares(kernel, split, run_local(kernel, split, **changes), share)
@@ -177,18 +175,16 @@ def _cut_cross_entropy(kernel: KernelCall) -> object:
     """The labels and the options are fields of `params`, so each rank gets a copy with its own."""
     params = kernel.arguments["params"]
     if not dataclasses.is_dataclass(type(params)) or _CUT_READ_FIELDS - vars(params).keys():
-        return kernel.decline("its rule does not know the argument params")
+        raise Declined("its rule does not know the argument params")
     for name, value in vars(params).items():
         if name not in _CUT_FIELDS and value is not None and value is not False:
-            return kernel.decline(f"its rule does not know the argument params.{name}")
+            raise Declined(f"its rule does not know the argument params.{name}")
 
     is_counted = _counted_rows(kernel, None)
     if params.valids is not None:  # the indices of the rows that count
         is_counted = torch.zeros_like(is_counted)
         is_counted[full_tensor(params.valids)] = True
     split = split_rows(kernel, is_counted)
-    if split is None:
-        return NotImplemented
     local = _local_params(params, is_counted, split)
     if params.reduction != "none":
         local.reduction, share = local_reduction(params.reduction, is_counted, split)

@@ -13,27 +13,26 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch._sharded.kernels.pattern import KernelCall
+from seqsync.torch._sharded.kernels.pattern import Declined, KernelCall
 from seqsync.torch._sharded.kernels.run import begin_split
 from seqsync.torch._sharded.kernels.table import entry
 
 
-def _library_with(kernel: KernelCall, *functions: str) -> ModuleType | None:
-    """Returns the module of the fused function, if it has these `functions` too."""
+def _library_with(kernel: KernelCall, *functions: str) -> ModuleType:
+    """Returns the module of the fused function, which must have these `functions` too."""
     library = sys.modules.get(kernel.function.__module__)
-    return library if all(getattr(library, name, None) for name in functions) else None
+    if library is None or not all(getattr(library, name, None) for name in functions):
+        raise Declined("its library lacks the separate kernels")
+    return library
 
 
 def _mamba_layer(kernel: KernelCall) -> object:
     """`mamba_inner_fn`: convolution, projections to the scan's inputs, scan, output projection."""
     args = SimpleNamespace(**kernel.require(*kernel.pattern.terms, "delta_softplus"))
     library = _library_with(kernel, "causal_conv1d_fn", "selective_scan_fn")
-    if library is None:
-        return kernel.decline("its library lacks the separate kernels")
     if args.A.is_complex():
-        return kernel.decline("A is complex")
-    if not begin_split(kernel):
-        return NotImplemented
+        raise Declined("A is complex")
+    begin_split(kernel)
     kernel.op.flops = 0  # each step counts its own
 
     x, z = kernel.first.tensor.chunk(2, dim=1)
@@ -73,10 +72,7 @@ def _mamba2_layer(kernel: KernelCall) -> object:
     """`mamba_split_conv1d_scan_combined`: convolution, scan, gated norm, output projection."""
     args = SimpleNamespace(**kernel.require(*kernel.pattern.terms, *kernel.pattern.options))
     library = _library_with(kernel, "causal_conv1d_fn", "mamba_chunk_scan_combined", "rmsnorm_fn")
-    if library is None:
-        return kernel.decline("its library lacks the separate kernels")
-    if not begin_split(kernel):
-        return NotImplemented
+    begin_split(kernel)
     kernel.op.flops = 0  # each step counts its own
 
     heads = args.D.shape[0]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from seqsync.torch._sharded.kernels.pattern import KernelCall
+from seqsync.torch._sharded.kernels.pattern import Declined, KernelCall
 from seqsync.torch._sharded.kernels.run import begin_split, run_local, run_split, wrap_results
 from seqsync.torch._sharded.kernels.split import choose_split
 from seqsync.torch._sharded.kernels.table import entry
@@ -15,7 +15,7 @@ def _row_by_row(kernel: KernelCall) -> object:
         if "..." in kernel.pattern.terms[name][0]:
             shapes.add(x.shape[: x.ndim - labels.count(None)])
     if len(shapes) > 1:
-        return kernel.decline("its operands differ in their leading axes")
+        raise Declined("its operands differ in their leading axes")
     return run_split(kernel)
 
 
@@ -58,12 +58,9 @@ entry(
 def _apex_norm(kernel: KernelCall) -> object:
     """The operators also return statistics of the rows, as flat tensors."""
     if len(kernel.arguments["normalized_shape"]) != 1:
-        return kernel.decline("it normalizes over several axes")
-    if not begin_split(kernel):
-        return NotImplemented
-    split = choose_split(kernel)
-    if split is None:
-        return kernel.decline("it has only one row")
+        raise Declined("it normalizes over several axes")
+    begin_split(kernel)
+    split = choose_split(kernel, "it has only one row")
 
     result = run_local(kernel, split)
     if not isinstance(result, tuple):

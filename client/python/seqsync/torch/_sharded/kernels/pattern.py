@@ -106,6 +106,10 @@ class Mismatch(Exception):
     """A call does not fit a pattern. The message says why."""
 
 
+class Declined(Exception):
+    """A call fits its pattern, but must run on whole tensors. A message becomes a warning."""
+
+
 class _Arguments(dict[str, Any]):
     """A rule that reads an argument which this version of the kernel lacks does not fit it."""
 
@@ -155,10 +159,6 @@ class KernelCall:
         positional = self._signature.names(count)
         keywords = {x: arguments[x] for x in (*op.kwargs, *changes) if x not in positional}
         return with_dense_gradients(op.func(*[arguments[name] for name in positional], **keywords))
-
-    def decline(self, reason: str) -> Any:
-        """Warns that the kernel gathers because of `reason`, and returns `NotImplemented`."""
-        return decline(self.op, reason)
 
     def _check(self, name: str, value: object) -> None:
         """Raises `Mismatch` unless the pattern allows this argument."""

@@ -24,14 +24,10 @@ from seqsync.torch._sharded.rules.labels import Choice
 from seqsync.torch._transport.memory import upload
 
 
-def split_rows(kernel: KernelCall, is_counted: Tensor) -> KernelSplit | None:
-    """Returns a split that skips none of the rows that count, or None if the loss must gather."""
-    if not begin_split(kernel):
-        return None
-    split = choose_split(kernel)
-    if split is None:
-        kernel.decline("it has fewer rows than there are ranks")
-        return None
+def split_rows(kernel: KernelCall, is_counted: Tensor) -> KernelSplit:
+    """Returns a split that skips none of the rows that count, or raises `Declined`."""
+    begin_split(kernel)
+    split = choose_split(kernel, "it has fewer rows than there are ranks")
     labels, placement = split.choice
     if placement.skips_padding and is_counted[upload(placement.skipped, is_counted.device)].any():
         return KernelSplit(Choice(labels, moves.with_padding(kernel.op.call, placement)))

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._sharded import moves
-from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, KernelCall
+from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, Declined, KernelCall
 from seqsync.torch._sharded.kernels.split import (
     KernelSplit,
     choose_split,
@@ -32,26 +32,24 @@ def run_split(kernel: KernelCall, multiple: int = 1, /, **changes: object) -> An
 
     `changes` replace options of the call. A rule with other needs takes these steps itself.
     """
-    if not begin_split(kernel):
-        return NotImplemented
-    split = choose_split(kernel, multiple)
-    if split is None:
-        return kernel.decline("the axes that it keeps apart are too short to split")
+    begin_split(kernel)
+    split = choose_split(kernel, "the axes that it keeps apart are too short to split", multiple)
     if SUMMED in kernel.results:  # skipped padding may add something other than zeros
         labels, placement = split.choice
         split = split._replace(choice=Choice(labels, moves.with_padding(kernel.op.call, placement)))
     return wrap_results(kernel, split, run_local(kernel, split, **changes))
 
 
-def begin_split(kernel: KernelCall) -> bool:
-    """Splits the first operand if all are whole. Returns whether any is split then."""
+def begin_split(kernel: KernelCall) -> None:
+    """Splits the first operand if all are whole. Raises `Declined` if it has to stay whole."""
     if any(is_split(operand.tensor) for operand in kernel.operands.values()):
-        return True
+        return
     name, first = next(iter(kernel.operands.items()))
     axes = [axis for axis, label in enumerate(first.labels) if label is not None]
     x = start_split(kernel.op.call, first.tensor, axes)
+    if not is_split(x):
+        raise Declined
     kernel.operands[name] = first._replace(tensor=x)
-    return is_split(x)
 
 
 def run_local(kernel: KernelCall, split: KernelSplit, /, **changes: object) -> Any:

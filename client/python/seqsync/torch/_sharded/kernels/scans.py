@@ -35,11 +35,8 @@ def _chunked(kernel: KernelCall) -> object:
 def _kda(kernel: KernelCall) -> object:
     """The kernel reads the gate's parameters as flat arrays, one head after another."""
     _require_tokens_first(kernel)
-    if not begin_split(kernel):
-        return NotImplemented
-    split = choose_split(kernel)
-    if split is None:
-        return kernel.decline("it has only one head and one sequence")
+    begin_split(kernel)
+    split = choose_split(kernel, "it has only one head and one sequence")
 
     heads = kernel.arguments["v"].shape[2]
     parameters = {}

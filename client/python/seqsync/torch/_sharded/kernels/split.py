@@ -22,7 +22,7 @@ from torch import Tensor
 
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded.call import SplitCall
-from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, KernelCall, Operand
+from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, Declined, KernelCall, Operand
 from seqsync.torch._sharded.placement import NOBODY, Placement
 from seqsync.torch._sharded.rules.labels import Choice, Labels, choose, local_operand
 from seqsync.torch._sharded.semantics import geometry
@@ -38,8 +38,11 @@ class KernelSplit(NamedTuple):
     groups: int = 0  # if the ranks get equal groups of indices, their number
 
 
-def choose_split(kernel: KernelCall, multiple: int = 1) -> KernelSplit | None:
-    """Returns the best split in which each rank gets a `multiple` of indices, if there is one."""
+def choose_split(kernel: KernelCall, otherwise: str = "", multiple: int = 1) -> KernelSplit:
+    """Returns the best split in which each rank gets a `multiple` of indices.
+
+    If there is none, it raises `Declined` with the reason `otherwise`.
+    """
     lengths = _lengths(kernel)
     present = _present_choice(kernel, lengths)
     if present and all(n and n % multiple == 0 for n in present.placement.layout.counts):
@@ -52,7 +55,7 @@ def choose_split(kernel: KernelCall, multiple: int = 1) -> KernelSplit | None:
     fewest = min(2, ranks) if may_repeat_work else ranks
     usable = [label for label in groups if groups[label] >= fewest]
     if not usable:
-        return None
+        raise Declined(otherwise)
     label = min(reversed(usable), key=lambda label: _largest_share(groups[label], ranks))
     placement = _deal(call, groups[label], max(lengths[label]))
     return KernelSplit(Choice((label,), placement), groups[label])

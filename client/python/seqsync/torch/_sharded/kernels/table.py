@@ -18,6 +18,7 @@ from torch.autograd import Function
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.kernels.pattern import (
     NO_DEFAULT,
+    Declined,
     KernelCall,
     Mismatch,
     Pattern,
@@ -28,7 +29,8 @@ from seqsync.torch._sharded.kernels.pattern import (
 from seqsync.torch._sharded.kernels.run import OPERAND_OF, run_split
 from seqsync.torch._sharded.operators import Op, Rule
 
-KernelRule = Callable[[KernelCall], object]  # returns the result, or `NotImplemented`
+# Returns the result or `NotImplemented`, or raises `Declined`.
+KernelRule = Callable[[KernelCall], object]
 
 _LIBRARIES = """apex bitsandbytes causal_conv1d cut_cross_entropy deepspeed fla flash_attn liger
     mamba_ssm modeling_bloom torchao trl""".split()
@@ -100,6 +102,8 @@ def apply_entries(kernel: Any, entries: Sequence[Entry], op: Op) -> object:
             return rule(KernelCall(op, kernel, signature_of(kernel), pattern))
         except Mismatch as mismatch:
             reasons.append(str(mismatch))
+        except Declined as declined:
+            return decline(op, str(declined)) if str(declined) else NotImplemented
         finally:
             op.call.operator = op.name
     return decline(op, ", or ".join(dict.fromkeys(reasons)))

@@ -12,14 +12,10 @@ from seqsync.torch._sharded.kernels.run import begin_split
 from seqsync.torch._sharded.kernels.split import KernelSplit, choose_split
 
 
-def split_heads(kernel: KernelCall) -> KernelSplit | None:
-    """Returns a split by heads or samples for `run_local`, or None if the kernel runs whole."""
-    if not begin_split(kernel):
-        return None
-    split = choose_split(kernel)
-    if split is None:
-        kernel.decline("it has one head and one sample")
-        return None
+def split_heads(kernel: KernelCall) -> KernelSplit:
+    """Returns a split by heads or samples for `run_local`, or raises `Declined`."""
+    begin_split(kernel)
+    split = choose_split(kernel, "it has one head and one sample")
     planned.keep_local_result(kernel.op, has_dropout=False)
     kernel.op.flops = estimate_flops(kernel, count_heads(kernel))
     return split

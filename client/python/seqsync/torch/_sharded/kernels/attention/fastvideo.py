@@ -8,7 +8,7 @@ from __future__ import annotations
 import torch
 
 from seqsync.torch._sharded.kernels.attention.by_heads import split_heads
-from seqsync.torch._sharded.kernels.pattern import KernelCall, Operand
+from seqsync.torch._sharded.kernels.pattern import Declined, KernelCall, Operand
 from seqsync.torch._sharded.kernels.run import run_local, wrap_results
 from seqsync.torch._sharded.kernels.split import local_part
 from seqsync.torch._sharded.kernels.table import entry, function_entry
@@ -16,16 +16,12 @@ from seqsync.torch._sharded.kernels.table import entry, function_entry
 
 def _video_sparse(kernel: KernelCall) -> object:
     split = split_heads(kernel)
-    if split is None:
-        return NotImplemented
     return wrap_results(kernel, split, run_local(kernel, split))
 
 
 def _block_sparse(kernel: KernelCall) -> object:
     """On Hopper GPUs, the log-sum-exp has a last axis of length 1."""
     split = split_heads(kernel)
-    if split is None:
-        return NotImplemented
     result = run_local(kernel, split)
     _, lse, *_ = result
     out_labels, lse_labels = kernel.results
@@ -39,10 +35,8 @@ def _sliding_tile(kernel: KernelCall) -> object:
     windows = kernel.arguments["window_size"]
     heads = kernel.first.tensor.shape[1]
     if not isinstance(windows, list | tuple) or len(windows) != heads:
-        return kernel.decline("window_size is no list with one window for each head")
+        raise Declined("window_size is no list with one window for each head")
     split = split_heads(kernel)
-    if split is None:
-        return NotImplemented
     indices = Operand(torch.arange(heads, device="cpu"), ["h"])
     own_heads = local_part(kernel.op.call, indices, split).tolist()
     result = run_local(kernel, split, window_size=[windows[head] for head in own_heads])

@@ -25,7 +25,7 @@ from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.attention import planned
 from seqsync.torch._sharded.kernels.attention.by_heads import estimate_flops
 from seqsync.torch._sharded.kernels.attention.planned import FULL, Window
-from seqsync.torch._sharded.kernels.pattern import KernelCall, Operand
+from seqsync.torch._sharded.kernels.pattern import Declined, KernelCall, Operand
 from seqsync.torch._sharded.kernels.run import begin_split, run_local, run_split, wrap_results
 from seqsync.torch._sharded.kernels.split import choose_split, local_part
 from seqsync.torch._sharded.kernels.table import entry
@@ -52,12 +52,11 @@ _LATENT_HEAD_DIM = 512
 
 def _attention(kernel: KernelCall) -> object:
     """Takes one of the routes in this package's description."""
-    if not begin_split(kernel):
-        return NotImplemented
+    begin_split(kernel)
     given = kernel.arguments | {name: x.tensor for name, x in kernel.operands.items()}
     arguments: _Arguments = {_PYTORCH_NAMES.get(name, name): x for name, x in given.items()}
     if reason := _why_not_split(arguments):
-        return kernel.decline(reason)
+        raise Declined(reason)
 
     heads = arguments.get("num_heads_q") or kernel.first.tensor.shape[-2]
     window = None if _uses(arguments, *_ONLY_BY_HEADS) else _window(arguments)
@@ -302,8 +301,6 @@ def _by_queries(kernel: KernelCall) -> object:
     kernel.operands["q"] = Operand(q, apart(labels))
     kernel.results = [apart(labels) for labels in kernel.results]
     split = choose_split(kernel)
-    if split is None:
-        return NotImplemented
     changes = {}
     if "cu_seqlens_q" in kernel.operands and "t" in split.choice.labels:
         rows = upload(split.choice.placement.local_indices, q.device)
@@ -316,9 +313,7 @@ def _by_joined_heads(kernel: KernelCall, arguments: _Arguments) -> object:
     """Splits the heads of queries, keys and values separately, and joins this rank's again."""
     operands = [Operand(x, kernel.first.labels) for x in _unpack(arguments)]
     kernel.operands = dict(zip("qkv", operands, strict=True))
-    split = choose_split(kernel)
-    if split is None:
-        return kernel.decline("it has one head and one sample")
+    split = choose_split(kernel, "it has one head and one sample")
     q, k, v = (local_part(kernel.op.call, operand, split) for operand in operands)
     result = kernel.run(qkv=torch.cat([q, k, v], 2), num_heads_q=q.shape[2])
     return wrap_results(kernel, split, result)

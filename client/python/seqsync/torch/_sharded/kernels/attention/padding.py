@@ -5,7 +5,7 @@ They only index rows, so the rules of indexing do their work, and each token sta
 
 from __future__ import annotations
 
-from seqsync.torch._sharded.kernels.pattern import KernelCall
+from seqsync.torch._sharded.kernels.pattern import Declined, KernelCall
 from seqsync.torch._sharded.kernels.table import entry
 from seqsync.torch._sharded.tensor import from_local, full_tensor, is_split
 
@@ -18,7 +18,7 @@ def pad(kernel: KernelCall) -> object:
     call = kernel.op.call
     values = kernel.first.tensor
     if not is_split(values):
-        return NotImplemented
+        raise Declined
     indices = full_tensor(kernel.arguments["indices"]).cpu()
     ranks = call.blocks(int(kernel.arguments["first_axis_dim"])).ranks.clone()
     if values.axes == (0,) and not values.placement.skips_padding:

@@ -25,11 +25,8 @@ def _rotate(name: str, kernel: KernelCall) -> object:
     """Runs a kernel that rotates its argument `name`."""
     call = kernel.op.call
     arguments = kernel.arguments
-    if not begin_split(kernel):
-        return NotImplemented
-    split = choose_split(kernel)
-    if split is None:
-        return kernel.decline("it has only one token")
+    begin_split(kernel)
+    split = choose_split(kernel, "it has only one token")
 
     positions = _positions(arguments[name], arguments)
     token_labels = kernel.first.labels[: positions.ndim]

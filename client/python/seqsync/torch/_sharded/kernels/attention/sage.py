@@ -11,7 +11,7 @@ from torch import Tensor
 
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.kernels.attention.by_heads import count_heads, split_heads
-from seqsync.torch._sharded.kernels.pattern import KernelCall
+from seqsync.torch._sharded.kernels.pattern import Declined, KernelCall
 from seqsync.torch._sharded.kernels.run import run_local, wrap_results
 from seqsync.torch._sharded.kernels.split import local_part
 from seqsync.torch._sharded.kernels.table import function_entry
@@ -23,8 +23,6 @@ def _sage(kernel: KernelCall) -> object:
     So the kernel gets a copy, whose version shows whether the script's `k` has to change too.
     """
     split = split_heads(kernel)
-    if split is None:
-        return NotImplemented
     k, labels = kernel.operands["k"]
     local = _versioned_copy(local_part(kernel.op.call, kernel.operands["k"], split))
     version = compat.version(local)
@@ -44,10 +42,8 @@ def _versioned_copy(x: Tensor) -> Tensor:
 
 def _sparge(kernel: KernelCall) -> object:
     if count_heads(kernel, "k") != count_heads(kernel):
-        return kernel.decline("it gives a shared K/V head the threshold of the first query head")
+        raise Declined("it gives a shared K/V head the threshold of the first query head")
     split = split_heads(kernel)
-    if split is None:
-        return NotImplemented
     return wrap_results(kernel, split, run_local(kernel, split))
 
 

@@ -14,7 +14,7 @@ from seqsync.torch._kernels import names
 from seqsync.torch._kernels.varlen import Problem
 from seqsync.torch._plan.whole import WholeSequences
 from seqsync.torch._sharded.kernels.attention import planned
-from seqsync.torch._sharded.kernels.pattern import KernelCall, Operand
+from seqsync.torch._sharded.kernels.pattern import Declined, KernelCall, Operand
 from seqsync.torch._sharded.kernels.run import begin_split, run_local, wrap_results
 from seqsync.torch._sharded.kernels.split import KernelSplit, choose_split, local_part
 from seqsync.torch._sharded.kernels.table import entry, name_of
@@ -57,16 +57,13 @@ class Bias:
 def _attention(kernel: KernelCall) -> object:
     mask = kernel.arguments["mask"]
     if mask.name not in _KNOWN_MASKS:
-        return kernel.decline(f"its rule does not know the bias {mask.name}")
-    if not begin_split(kernel):
-        return NotImplemented
+        raise Declined(f"its rule does not know the bias {mask.name}")
+    begin_split(kernel)
     out = _by_plan(kernel, mask)
     if out is not None:
         return out
     kernel.op.flops = 4 * kernel.first.tensor.numel() * kernel.arguments["key"].shape[1]
-    split = choose_split(kernel)
-    if split is None:
-        return kernel.decline("it has one head and one sample")
+    split = choose_split(kernel, "it has one head and one sample")
     planned.keep_local_result(kernel.op, has_dropout=bool(kernel.arguments.get("p")))
     changes = {"bias": _local_bias(kernel, split)} if "bias" in kernel.operands else {}
     return wrap_results(kernel, split, run_local(kernel, split, **changes))

@@ -57,17 +57,13 @@ class _OnlyMaxima(compat.TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-def split_tokens(kernel: KernelCall, with_padding: bool) -> KernelSplit | None:
-    """Returns a split in which no shard is empty, or None if the kernel must run whole.
+def split_tokens(kernel: KernelCall, with_padding: bool) -> KernelSplit:
+    """Returns a split in which no shard is empty, or raises `Declined`.
 
     A maximum of one process includes the padding, which must then not be skipped.
     """
-    if not begin_split(kernel):
-        return None
-    split = choose_split(kernel)
-    if split is None:
-        kernel.decline("it has too few tokens to split")
-        return None
+    begin_split(kernel)
+    split = choose_split(kernel, "it has too few tokens to split")
     if not with_padding:
         return split
     labels, placement = split.choice

@@ -29,7 +29,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.kernels.low_precision import all_tokens
-from seqsync.torch._sharded.kernels.pattern import KernelCall, Mismatch
+from seqsync.torch._sharded.kernels.pattern import Declined, KernelCall, Mismatch
 from seqsync.torch._sharded.kernels.run import wrap_results
 from seqsync.torch._sharded.kernels.split import local_part
 from seqsync.torch._sharded.kernels.table import entry
@@ -168,15 +168,13 @@ def _why_unknown(function: Any, options: tuple[object, ...], dtype: torch.dtype)
 def _matmul(kernel: KernelCall) -> object:
     x = kernel.first.tensor
     if type(x) not in (Sharded, *compat.PLAIN):
-        return kernel.decline(f"its input is a {type(x).__name__}")
+        raise Declined(f"its input is a {type(x).__name__}")
     product = _describe(kernel)
     if not all_tokens.is_tested("torchao"):
         if reason := _why_unknown(product.function, product.options, x.dtype):
             raise Mismatch(reason)
     has_maxima = product.reduces_in_forward or product.reduces_in_backward
     split = all_tokens.split_tokens(kernel, with_padding=has_maxima)
-    if split is None:
-        return NotImplemented
 
     op = kernel.op
     local, weight = (local_part(op.call, operand, split) for operand in kernel.operands.values())

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.low_precision import all_tokens
-from seqsync.torch._sharded.kernels.pattern import KernelCall, Mismatch
+from seqsync.torch._sharded.kernels.pattern import Declined, KernelCall, Mismatch
 from seqsync.torch._sharded.kernels.run import run_local, run_split, wrap_results
 from seqsync.torch._sharded.kernels.split import local_part
 from seqsync.torch._sharded.kernels.table import READ_STATE, entry
@@ -22,13 +22,11 @@ _PATTERN = "A:...* B:** bias:* -> ...* | state"
 
 def _int8_product(kernel: KernelCall) -> object:
     if kernel.arguments["B"].requires_grad:
-        return kernel.decline("it trains its 8-bit weight (has_fp16_weights=True)")
+        raise Declined("it trains its 8-bit weight (has_fp16_weights=True)")
     state = kernel.arguments["state"]
     if state is None or state.threshold <= 0:
         return run_split(kernel)
     split = all_tokens.split_tokens(kernel, with_padding=True)
-    if split is None:
-        return NotImplemented
 
     call = kernel.op.call
     local = local_part(call, kernel.first, split)

@@ -14,7 +14,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.low_precision import all_tokens
-from seqsync.torch._sharded.kernels.pattern import KernelCall, Mismatch
+from seqsync.torch._sharded.kernels.pattern import Declined, KernelCall, Mismatch
 from seqsync.torch._sharded.kernels.run import run_split
 from seqsync.torch._sharded.kernels.split import local_part
 from seqsync.torch._sharded.kernels.table import entry
@@ -50,14 +50,12 @@ def _float8_scales(kernel: KernelCall) -> object:
         return run_split(kernel)
     x = kernel.first.tensor
     if tuple(kernel.arguments["block_size"]) != tuple(x.shape):
-        return kernel.decline(_SPANS_TOKENS)
+        raise Declined(_SPANS_TOKENS)
     if not all_tokens.is_tested("torchao") and (reason := _why_unknown(kernel)):
         raise Mismatch(reason)
     split = all_tokens.split_tokens(kernel, with_padding=True)
-    if split is None:
-        return NotImplemented
     if split.groups and split.groups < kernel.op.call.group.size:  # some would count twice
-        return kernel.decline("it has fewer tokens than there are ranks")
+        raise Declined("it has fewer tokens than there are ranks")
     call = kernel.op.call
     largest = _largest_magnitude(call, local_part(call, kernel.first, split))
     ones = [1] * x.ndim
@@ -86,7 +84,7 @@ def _largest_magnitude(call: SplitCall, local: Tensor) -> Tensor:
 def _round_to_float8(kernel: KernelCall) -> object:
     x = kernel.first.tensor
     if not is_split(x):
-        return NotImplemented
+        raise Declined
     return float8.narrowed(kernel.op.call, x, kernel.run(x=x.local))
 
 
