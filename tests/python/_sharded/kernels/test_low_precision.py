@@ -17,6 +17,7 @@ from versions import needs
 import seqsync.torch
 from seqsync.torch import rank, world_size
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.interop.entry import wrap_whole
 from seqsync.torch._sharded.kernels.low_precision import all_tokens
@@ -327,7 +328,7 @@ def padded_batch():
         assert_same_gradients(model, reference)
 
     model, reference = seqsync.torch.parallelize(llama("tensorwise")), llama("tensorwise")
-    with mock.patch.object(all_tokens.moves, "with_padding", lambda _, placement: placement):
+    with mock.patch.object(moves, "with_padding", lambda _, placement: placement):
         for each in model, reference:
             each(**batch).loss.backward()
     with pytest.raises(AssertionError):  # the scale lacks the padding

@@ -20,7 +20,6 @@ from seqsync.torch._sharded.kernels.gradients import Gradients
 from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, KernelCall
 from seqsync.torch._sharded.kernels.run import begin_split, wrap_results
 from seqsync.torch._sharded.kernels.split import KernelSplit, choose_split
-from seqsync.torch._sharded.rules.labels import Choice
 from seqsync.torch._transport.memory import upload
 
 
@@ -28,9 +27,9 @@ def split_rows(kernel: KernelCall, is_counted: Tensor) -> KernelSplit:
     """Returns a split that skips none of the rows that count, or raises `Declined`."""
     begin_split(kernel)
     split = choose_split(kernel, "it has fewer rows than there are ranks")
-    labels, placement = split.choice
+    placement = split.choice.placement
     if placement.skips_padding and is_counted[upload(placement.skipped, is_counted.device)].any():
-        return KernelSplit(Choice(labels, moves.with_padding(kernel.op.call, placement)))
+        return split.with_padding(kernel.op.call)
     return split
 
 

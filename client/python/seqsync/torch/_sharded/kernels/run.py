@@ -18,7 +18,7 @@ from seqsync.torch._sharded.kernels.split import (
     local_part,
 )
 from seqsync.torch._sharded.operators import each_item, tensors_in
-from seqsync.torch._sharded.rules.labels import Choice, Labels, start_split
+from seqsync.torch._sharded.rules.labels import Labels, start_split
 from seqsync.torch._sharded.rules.random import per_rank_stream
 from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import SplitTensor, from_local, is_split, redistribute
@@ -35,8 +35,7 @@ def run_split(kernel: KernelCall, multiple: int = 1, /, **changes: object) -> An
     begin_split(kernel)
     split = choose_split(kernel, "the axes that it keeps apart are too short to split", multiple)
     if SUMMED in kernel.results:  # skipped padding may add something other than zeros
-        labels, placement = split.choice
-        split = split._replace(choice=Choice(labels, moves.with_padding(kernel.op.call, placement)))
+        split = split.with_padding(kernel.op.call)
     return wrap_results(kernel, split, run_local(kernel, split, **changes))
 
 

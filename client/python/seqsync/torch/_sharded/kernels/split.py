@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._plan.runs import Runs
+from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, Declined, KernelCall, Operand
 from seqsync.torch._sharded.placement import NOBODY, Placement
@@ -36,6 +37,11 @@ class KernelSplit(NamedTuple):
 
     choice: Choice  # for the results
     groups: int = 0  # if the ranks get equal groups of indices, their number
+
+    def with_padding(self, call: SplitCall) -> KernelSplit:
+        """Returns this split with the skipped padding dealt to the ranks."""
+        labels, placement = self.choice
+        return self._replace(choice=Choice(labels, moves.with_padding(call, placement)))
 
 
 def choose_split(kernel: KernelCall, otherwise: str = "", multiple: int = 1) -> KernelSplit:

@@ -9,12 +9,10 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._internals import compat, versions
-from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.kernels.pattern import KernelCall, Mismatch
 from seqsync.torch._sharded.kernels.run import begin_split
 from seqsync.torch._sharded.kernels.split import KernelSplit, choose_split
-from seqsync.torch._sharded.rules.labels import Choice
 
 # The oldest and the newest release. A signature does not show how a kernel finds its scales, so
 # the rules check that in any other release.
@@ -64,10 +62,7 @@ def split_tokens(kernel: KernelCall, with_padding: bool) -> KernelSplit:
     """
     begin_split(kernel)
     split = choose_split(kernel, "it has too few tokens to split")
-    if not with_padding:
-        return split
-    labels, placement = split.choice
-    return split._replace(choice=Choice(labels, moves.with_padding(kernel.op.call, placement)))
+    return split.with_padding(kernel.op.call) if with_padding else split
 
 
 @compat.unrecorded
