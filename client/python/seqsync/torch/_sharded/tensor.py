@@ -235,6 +235,13 @@ def local_template(x: Sharded) -> Tensor:
     return cast(Tensor, x.template) if x.head else x.local
 
 
+def version_of(x: Tensor | None) -> int | None:
+    """Returns the number of writes to `x` or to its shard, if PyTorch counts them."""
+    if x is None:
+        return None
+    return compat.version(local_template(x) if type(x) is Sharded else x)
+
+
 def entries(x: Sharded) -> list[Tensor]:
     """Returns the tensors through which the gradient of `x` enters its call."""
     tensors = x.head.tensors() if x.head else [x.local]

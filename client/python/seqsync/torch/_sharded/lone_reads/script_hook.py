@@ -18,7 +18,7 @@ from torch import Tensor
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.lone_reads import reads
-from seqsync.torch._sharded.tensor import Sharded, ViewFamily, local_template
+from seqsync.torch._sharded.tensor import ViewFamily, version_of
 
 
 class Copy(NamedTuple):
@@ -32,7 +32,7 @@ class ScriptHook:
     def __init__(self, call: SplitCall, tensors: list[Tensor], is_common: bool) -> None:
         self._call = call
         self._tensors = tensors
-        self._versions = list(map(_version, tensors))
+        self._versions = list(map(version_of, tensors))
         self.copies: dict[ViewFamily, Copy] = {}
         self.is_common = True  # all ranks have made the same operators in it
         self._exit = contextlib.ExitStack()
@@ -68,7 +68,7 @@ class ScriptHook:
             if compat.version(copy.whole) != copy.version
         }
         is_replaced = list(map(id, results)) != list(map(id, self._tensors))
-        is_written = list(map(_version, self._tensors)) != self._versions
+        is_written = list(map(version_of, self._tensors)) != self._versions
         try:
             self._call.reads.end_hook((is_replaced, is_written, len(written)))
         finally:
@@ -76,7 +76,3 @@ class ScriptHook:
         for family, whole in written.items():
             with torch.set_grad_enabled(torch.is_grad_enabled() and whole.requires_grad):
                 family.root.copy_(whole)
-
-
-def _version(x: Tensor) -> int | None:
-    return compat.version(local_template(x) if type(x) is Sharded else x)

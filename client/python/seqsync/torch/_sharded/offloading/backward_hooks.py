@@ -9,6 +9,7 @@ of one process, as a hook on a tensor does (see rules/gradients.py).
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import weakref
 from collections.abc import Callable, Sequence
@@ -29,6 +30,7 @@ from seqsync.torch._sharded.tensor import (
     full_tensor,
     is_split,
     to_local,
+    version_of,
 )
 
 Gradients = tuple[Tensor | None, ...]
@@ -122,36 +124,27 @@ def _run(
                 for operand, grad in zip(operands, local, strict=True)
             )
         given = tuple(None if x is None else y for x, y in zip(incoming, grads, strict=True))
-        versions = list(map(_version, grads))
+        versions = list(map(version_of, grads))
         results = _call_hook(call, hook, grads, given)
 
         changed = list(local)
         for i, (operand, result) in enumerate(zip(operands, results, strict=True)):
-            if result is not grads[i] or _version(result) != versions[i]:
+            if result is not grads[i] or version_of(result) != versions[i]:
                 changed[i] = operand.write(call, result)
     return tuple(changed)
 
 
 def _call_hook(call: SplitCall, hook: NodeHook, grads: Gradients, given: Gradients) -> Gradients:
     """Other ranks may lack the script's hook, and then serve what it reads."""
-    script_hook = ScriptHook(call, _tensors(grads), is_common=False)
-    try:
+    with contextlib.closing(ScriptHook(call, _tensors(grads), is_common=False)) as script_hook:
         returned = hook(grads, given)
         results = tuple(
             grad if result is as_given else result
             for grad, as_given, result in zip(grads, given, returned or grads, strict=True)
         )
         script_hook.end(_tensors(results))
-    finally:
-        script_hook.close()
     return results
 
 
 def _tensors(grads: Gradients) -> list[Tensor]:
     return [grad for grad in grads if grad is not None]
-
-
-def _version(x: Tensor | None) -> int | None:
-    if x is None:
-        return None
-    return compat.version(x.local if type(x) is Sharded else x)

@@ -9,6 +9,7 @@ rules here convert a gradient whenever the script reads one, and back when it su
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -35,6 +36,7 @@ from seqsync.torch._sharded.tensor import (
     local_template,
     reattach,
     to_local,
+    version_of,
 )
 from seqsync.torch._transport import group
 
@@ -113,13 +115,10 @@ def _as_script_hook(call: SplitCall, hook: Hook, is_common: bool) -> Hook:
     """Wraps `hook`, so that the ranks compare their operators while it runs."""
 
     def run(grad: Tensor) -> Tensor:
-        script_hook = ScriptHook(call, [grad], is_common)
-        try:
+        with contextlib.closing(ScriptHook(call, [grad], is_common)) as script_hook:
             returned = hook(grad)
             result = grad if returned is None else returned
             script_hook.end([result])
-        finally:
-            script_hook.close()
         return result
 
     return run
@@ -178,11 +177,11 @@ def _as_local_hook(x: Sharded, hook: Hook) -> Hook:
         with trusted():
             with agreed():
                 grad = read(local_grad)
-            version = _version(grad)
+            version = version_of(grad)
             result = hook(grad)
             if result is None:
                 result = grad
-            if result is grad and _version(grad) == version:  # the hook has only read it
+            if result is grad and version_of(grad) == version:  # the hook has only read it
                 return None
             if is_adapted or result.shape != shape:
                 raise UnsupportedError("with per_rank_batches, a hook cannot change this gradient")
@@ -190,10 +189,6 @@ def _as_local_hook(x: Sharded, hook: Hook) -> Hook:
             return changed * call.group.size if placement else changed
 
     return local_hook
-
-
-def _version(x: Tensor) -> int | None:
-    return compat.version(x.local if type(x) is Sharded else x)
 
 
 @query("register_hook")
