@@ -28,6 +28,8 @@ from torch.fx.experimental.symbolic_shapes import SYMPY_INTERP, DimDynamic, Shap
 from torch.utils._sympy.interp import sympy_interp
 from torch.utils._sympy.reference import PythonReferenceAnalysis
 
+from seqsync._patching import patched
+
 SYMBOLIC = torch.SymInt, torch.SymFloat, torch.SymBool
 Bindings = Mapping[str, int]  # the value of each symbol, by its name
 
@@ -76,13 +78,8 @@ class Sizes:
         """Makes new tensors fake. Operators take their Python forms, which keep sizes symbolic."""
         # Fake tensors log each failure of an operator, but in a rehearsal that is no error.
         logger = logging.getLogger(FakeTensor.__module__)
-        was_disabled = logger.disabled
-        logger.disabled = True
-        try:
-            with self._fake_mode, enable_python_dispatcher():
-                yield
-        finally:
-            logger.disabled = was_disabled
+        with patched(logger, "disabled", True), self._fake_mode, enable_python_dispatcher():
+            yield
 
     def symbol(self, name: str | None, value: int) -> Any:
         """Returns the symbol for a size that varies, or without a `name` the constant `value`."""

@@ -15,7 +15,7 @@ import sys
 import threading
 import weakref
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
 
@@ -24,6 +24,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from seqsync._patching import patched
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running
 from seqsync.torch._transport.memory import StartedChecksum, start_checksum
@@ -232,15 +233,9 @@ class _Active(threading.local):
 active = _Active()
 
 
-@contextlib.contextmanager
-def recording(log: OperandLog | None) -> Iterator[None]:
+def recording(log: OperandLog | None) -> contextlib.AbstractContextManager[None]:
     """Records this thread's operators in `log`, or with None nowhere."""
-    outer = active.log
-    active.log = log
-    try:
-        yield
-    finally:
-        active.log = outer
+    return patched(active, "log", log)
 
 
 def current() -> OperandLog | None:

@@ -9,13 +9,13 @@ a node that stands for the logits. Once they are observed, the gradient takes th
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from seqsync._patching import patched
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running, trusted
 from seqsync.torch._sharded.logits.head_chunks import Autocast
@@ -78,18 +78,6 @@ def _with_current_autocast(use: Use | None, device: torch.device) -> Use | None:
     return run
 
 
-@contextlib.contextmanager
-def _repeating(call: SplitCall) -> Iterator[None]:
-    """Lets a backward method repeat operators on the sharded tensors of `call`."""
-    previous = running.call
-    running.call = call
-    try:
-        with trusted():
-            yield
-    finally:
-        running.call = previous
-
-
 class _Switch(torch.autograd.Function):
     """Returns `result`. The gradient goes to `anchor` instead if the logits are observed."""
 
@@ -112,7 +100,8 @@ class _Switch(torch.autograd.Function):
 def _gradient_of_logits(trace: Trace, use: Use, grad: Tensor) -> Tensor:
     """Computes the logits, repeats `use` on them, and passes `grad` back through it."""
     create_graph = torch.is_grad_enabled()  # for a second derivative
-    with _repeating(trace.call):
+    # This lets a backward method repeat operators on the sharded tensors of the call.
+    with patched(running, "call", trace.call), trusted():
         values = trace.values()
         logits = trace.follow(values) if create_graph else values.detach().requires_grad_()
         with torch.enable_grad():

@@ -69,13 +69,10 @@ def observe(
     operands = tensors_in([arguments], [])
     values = [_record(measurement, x, WHOLE) for x in operands]
     measurement.end_span()
-    measurement.in_operator = True
-    try:
+    with patched(measurement, "in_operator", True):
         result = run()
         results = tensors_in([result], [])
         further_values = further(measurement) if further and any(map(is_split, results)) else ()
-    finally:
-        measurement.in_operator = False
     _end_operator(measurement, name, operands, values, results, further_values)
     return result
 
