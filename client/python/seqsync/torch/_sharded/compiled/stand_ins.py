@@ -177,8 +177,7 @@ class StandIns:
             return from_local(self.call, self._fake(x.local, shape, strides))
 
         placement: Any = self._placement_of(x, tuple(shape[axis] for axis in x.axes))
-        for axis, size in zip(x.axes, placement.sizes, strict=True):
-            shape[axis] = size
+        shape = geometry.resized(shape, x.axes, placement.sizes)
         y = from_local(self.call, self._fake(x.local, shape, None), x.axes, placement)
         y.strides = strides
         return y

@@ -279,12 +279,7 @@ def setitem(op: Op) -> object:
 def _is_one_row(x: Tensor, mask: Tensor, value: Tensor) -> bool:
     """Returns whether `x[mask] = value` writes the same to all rows, as SpecAugment does."""
     row = x.shape[mask.ndim :]
-    return value.dtype == x.dtype and _broadcasts(value, row)
-
-
-def _broadcasts(value: Tensor, shape: Sequence[int]) -> bool:
-    pairs = zip(reversed(value.shape), reversed(shape), strict=False)
-    return value.ndim <= len(shape) and all(size in (1, needed) for size, needed in pairs)
+    return value.dtype == x.dtype and geometry.broadcasts_to(value, row)
 
 
 def _fill_masked(x: Tensor, mask: Tensor, value: Tensor | float) -> object:
@@ -329,7 +324,7 @@ def _copy_broadcast(target: SplitTensor, value: Tensor) -> object:
     """Copies `value` to `target`. An assignment also allows extra leading axes of size 1."""
     while value.ndim > target.ndim and value.shape[0] == 1:
         value = value[0]
-    if not _broadcasts(value, target.shape):
+    if not geometry.broadcasts_to(value, target.shape):
         return NotImplemented
     # Broadcasting aligns the last axes, so the labels count from the end.
     choice = Choice(tuple(axis - target.ndim for axis in target.axes), target.placement)

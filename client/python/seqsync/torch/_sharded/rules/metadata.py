@@ -86,9 +86,7 @@ def _new_split_tensor(op: Op, x: SplitTensor) -> Sharded | None:
     if len(sizes) != x.ndim or not all(sizes[axis] == x.shape[axis] for axis in x.axes):
         return None
 
-    local_sizes = list(sizes)
-    for axis in x.axes:
-        local_sizes[axis] = x.local.shape[axis]
+    local_sizes = geometry.resized(sizes, x.axes, x.placement.sizes)
     local = op.func(x.local, local_sizes, *rest, **op.kwargs)
     return from_local(x.call, local, x.axes, x.placement)
 

@@ -163,7 +163,7 @@ def may_take_zeros(x: Sharded) -> bool:
 def _hides_padding(op: Op, x: SplitTensor) -> bool:
     """Returns whether the operator masks the skipped padding of `x`, as in a per-token loss."""
     mask = _mask_operand(op, x)
-    if mask is None or is_split(mask) or not _broadcasts_to(mask, x):
+    if mask is None or is_split(mask) or not geometry.broadcasts_to(mask, x.shape):
         return False
     reaches_split_axis = mask.ndim >= x.ndim - x.axes[-1]
     if not reaches_split_axis or mask.requires_grad:
@@ -188,12 +188,6 @@ def _mask_operand(op: Op, x: Tensor) -> Tensor | None:
     if name == "where" and op.func is torch.where and op.get(1, "input") is x:
         return tensors[0]
     return None
-
-
-def _broadcasts_to(mask: Tensor, x: Tensor) -> bool:
-    if mask.ndim > x.ndim:
-        return False
-    return all(mask.shape[axis] in (1, x.shape[axis]) for axis in range(-mask.ndim, 0))
 
 
 @query("float")

@@ -61,14 +61,6 @@ def _expected(op: Op, func: Callable[..., Tensor] | None = None) -> geometry.Res
     return results[0] if results and is_split(op.args[0]) else None
 
 
-def _local_shape(shape: Sequence[int], axes: Axes, placement: Placement) -> list[int]:
-    """Returns the shape of this rank's shard of a tensor with the whole `shape`."""
-    sizes = list(shape)
-    for axis, size in zip(axes, placement.sizes, strict=True):
-        sizes[axis] = size
-    return sizes
-
-
 @rule("detach data real imag conj view_as_real", "view")
 def elementwise_view(op: Op) -> object:
     """These views mix no axes, so they apply to the shard as it is."""
@@ -164,7 +156,7 @@ def reshape(op: Op) -> object:
     if plan is None:
         return NotImplemented
 
-    sizes = _local_shape(expected.shape, plan.axes, plan.placement)
+    sizes = geometry.resized(expected.shape, plan.axes, plan.placement.sizes)
     copies = expected.view_of is None and op.name != "view"
     if x is not op.args[0]:  # it has moved
         return _reshape_shard(op, plan, sizes, copies, x)
@@ -302,7 +294,7 @@ def expand(op: Op) -> object:
         return NotImplemented
     added_axes = len(expected.shape) - x.ndim
     axes = tuple(axis + added_axes for axis in x.axes)
-    sizes = _local_shape(expected.shape, axes, x.placement)
+    sizes = geometry.resized(expected.shape, axes, x.placement.sizes)
     return from_local(op.call, x.local.expand(sizes), axes, x.placement)
 
 

@@ -47,6 +47,19 @@ def dense(shape: Sequence[int], order: Sequence[int] | None = None) -> Strides:
     return tuple(strides)
 
 
+def resized(shape: Sequence[int], axes: Sequence[int], sizes: Sequence[int]) -> list[int]:
+    """Returns `shape` with other `sizes` along `axes`, such as those of this rank's shard."""
+    result = list(shape)
+    for axis, size in zip(axes, sizes, strict=True):
+        result[axis] = size
+    return result
+
+
+def broadcasts_to(x: Tensor, shape: Sequence[int]) -> bool:
+    pairs = zip(reversed(x.shape), reversed(shape), strict=False)
+    return x.ndim <= len(shape) and all(size in (1, needed) for size, needed in pairs)
+
+
 def same_order(shape: Sequence[int], first: Sequence[int], second: Sequence[int]) -> bool:
     """Whether two sets of strides put each element of `shape` at the same offset."""
     return all(n < 2 or a == b for n, a, b in zip(shape, first, second, strict=True))
