@@ -12,6 +12,7 @@ import math
 from typing import NamedTuple
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from seqsync.torch._core.call import Planned
@@ -56,6 +57,13 @@ class PlannedAttention(NamedTuple):
     result_split: Split
     pairs: int  # of a query and a key that it sees, roughly
     padded: scores.PaddedRows | None  # if the planned mask does not hide the padding
+
+
+def operand_dtype(q: Tensor) -> torch.dtype:
+    """Returns the type in which attention gets its operands."""
+    if q.dtype != torch.float64 and torch.is_autocast_enabled(q.device.type):
+        return torch.get_autocast_dtype(q.device.type)
+    return q.dtype
 
 
 def find_sequences(call: SplitCall, keys: Keys, computed: Runs) -> tuple[Sequences | None, bool]:

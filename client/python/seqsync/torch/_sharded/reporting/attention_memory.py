@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded.attention.planning import operand_dtype
 from seqsync.torch._sharded.reporting.activations import WHOLE, Measurement, Value
 from seqsync.torch._sharded.tensor import Sharded, scale_of
 
@@ -45,9 +46,9 @@ def of_sdpa(
 
     values = of_fused(query)
     if repeats_heads:
-        values.append(Value(_growth(*operands, _dtype(query)), WHOLE))
+        values.append(Value(_growth(*operands, operand_dtype(query)), WHOLE))
     if attn_mask is not None:
-        values.append(_mask(measurement, attn_mask, _dtype(query)))
+        values.append(_mask(measurement, attn_mask, operand_dtype(query)))
     return values
 
 
@@ -59,7 +60,7 @@ def of_eager(
     q: Tensor, k: Tensor, v: Tensor, dropout: float, upcasts: bool, has_softcap: bool = False
 ) -> list[Value]:
     """`upcasts` says that the softmax runs in float32, and its result is converted back."""
-    dtype = _dtype(q)
+    dtype = operand_dtype(q)
     per_weight = _bytes_per_weight(q, dtype, dropout)
     upcasts |= q.is_cuda and torch.is_autocast_enabled("cuda")
     if upcasts and dtype.itemsize < _FLOAT32:
@@ -74,16 +75,9 @@ def _pairs(q: Tensor, k: Tensor) -> int:
     return math.prod(q.shape[:-1]) * k.shape[-2]
 
 
-def _dtype(q: Tensor) -> torch.dtype:
-    """Returns the type in which attention gets its operands."""
-    if q.dtype != torch.float64 and torch.is_autocast_enabled(q.device.type):
-        return torch.get_autocast_dtype(q.device.type)
-    return q.dtype
-
-
 def _bytes_per_weight(q: Tensor, dtype: torch.dtype, dropout: float) -> int:
     """Counts the result of the softmax, and with dropout its mask and its result."""
-    size = max(dtype.itemsize, _dtype(q).itemsize)
+    size = max(dtype.itemsize, operand_dtype(q).itemsize)
     if not dropout:
         return size
     mask_size = 1 if q.is_cuda else size  # only GPUs have a kernel that keeps a boolean mask
@@ -94,7 +88,7 @@ def _growth(q: Tensor, k: Tensor, v: Tensor, dtype: torch.dtype) -> int:
     """Returns how much larger the operands are in `dtype`, with K/V for each head of `q`."""
     repeated = math.prod(q.shape[:-2]) * k.shape[-2] * (k.shape[-1] + v.shape[-1])
     given = q.numel() + k.numel() + v.numel()
-    return max((q.numel() + repeated) * dtype.itemsize - given * _dtype(q).itemsize, 0)
+    return max((q.numel() + repeated) * dtype.itemsize - given * operand_dtype(q).itemsize, 0)
 
 
 def _mask(measurement: Measurement, mask: Tensor, dtype: torch.dtype) -> Value:
@@ -122,7 +116,7 @@ def _is_fused(
         return True
     if q.shape[:-2] != k.shape[:-2] and not takes_groups:  # no fused kernel broadcasts
         return False
-    dtype = _dtype(q)
+    dtype = operand_dtype(q)
 
     def example(shape: torch.Size, requires_grad: bool = False) -> Tensor:
         row = torch.empty(shape[-1:], dtype=dtype, device=q.device)

@@ -16,7 +16,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from seqsync.torch._sharded.attention.planning import HEADS, TOKENS
+from seqsync.torch._sharded.attention.planning import HEADS, TOKENS, operand_dtype
 from seqsync.torch._sharded.tensor import SplitTensor, from_local, full_tensor, is_split
 from seqsync.torch._transport.memory import upload
 
@@ -45,14 +45,11 @@ def attend(
     call = k.call
     call.operator = "attention to the KV cache"
     group = call.group
-    device_type = q.device.type
-    dtype = q.dtype
-    if dtype != torch.float64 and torch.is_autocast_enabled(device_type):
-        dtype = torch.get_autocast_dtype(device_type)
+    dtype = operand_dtype(q)
     if scale is None:
         scale = q.shape[-1] ** -0.5
 
-    with torch.autocast(device_type, enabled=False):
+    with torch.autocast(q.device.type, enabled=False):
         rows = _partial_results(full_tensor(q), k.local, v.local, mask, scale, softcap)
         if not is_split(q):
             by_rank = group.gather(rows[None], [1] * group.size)

@@ -23,7 +23,7 @@ from seqsync.torch._core.attention.script import Sdpa
 from seqsync.torch._core.gpu.cudnn_plans import KernelChoices
 from seqsync.torch._plan.whole import Run
 from seqsync.torch._sharded.attention import masks
-from seqsync.torch._sharded.attention.planning import HEADS, TOKEN_AXES, TOKENS
+from seqsync.torch._sharded.attention.planning import HEADS, TOKEN_AXES, TOKENS, operand_dtype
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Function, Op, rule
 from seqsync.torch._sharded.placement import NOBODY
@@ -253,9 +253,7 @@ def _empty_result(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None) -
     """
     zero = sum(x.sum() * 0 for x in (k, v, mask) if x is not None and x.is_floating_point())
     result = q[..., :1].expand(*q.shape[:-1], v.shape[-1]) + zero
-    if q.dtype != torch.float64 and torch.is_autocast_enabled(q.device.type):
-        return result.to(torch.get_autocast_dtype(q.device.type))
-    return result.to(q.dtype)
+    return result.to(operand_dtype(q))
 
 
 def _fill_hidden_padding(call: SplitCall, x: Tensor, mask: Tensor | None) -> Tensor:
