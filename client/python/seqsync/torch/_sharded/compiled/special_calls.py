@@ -9,6 +9,7 @@ takes the place of those operators. Where it cannot, they stay, which is right b
 
 from __future__ import annotations
 
+import functools
 import operator
 from typing import Any
 
@@ -123,7 +124,7 @@ def _caller(call: TracedCall) -> Function:
             function = function.apply
         args, kwargs = replace_leaves((args, kwargs), NewObject, _build)
         result = function(*args, **kwargs)
-        return [_item_at(result, path) for path in paths]
+        return [functools.reduce(operator.getitem, path, result) for path in paths]
 
     run.__name__ = call.name
     return run
@@ -134,9 +135,3 @@ def _build(new: NewObject) -> object:
     for name, value in replace_leaves(new.attributes, NewObject, _build).items():
         object.__setattr__(built, name, value)
     return built
-
-
-def _item_at(value: Any, path: tuple[object, ...]) -> object:
-    for index in path:
-        value = value[index]
-    return value

@@ -43,7 +43,7 @@ def run(op: Op, sharded: list[Sharded], targets: list[Tensor]) -> object:
         return _run_whole(op)
 
     op.call.operator = type(ctx).__name__.removesuffix("Backward")
-    if any(map(_needs_gradient, sharded)) and not hasattr(ctx, "_seqsync_averages"):
+    if any(x.local.requires_grad for x in sharded) and not hasattr(ctx, "_seqsync_averages"):
         mean = functools.partial(_mean, op.call.group, [(x.shape, x.stride()) for x in sharded])
         vars(ctx)["_seqsync_averages"] = ctx.register_prehook(
             lambda grads: each_tensor(grads, mean)
@@ -92,16 +92,12 @@ def _exposes_memory(op: Op, result: object, x: Sharded) -> bool:
     return any(compat.is_alias(full_tensor(x), y) for y in results)
 
 
-def _needs_gradient(x: Sharded) -> bool:
-    return x.local.requires_grad
-
-
 def _prepare_writes(name: str, sharded: list[Sharded], targets: list[Tensor]) -> None:
     """Makes the targets whole, and refuses a write that would give a wrong gradient."""
     for x in sharded:
         is_target = any(x is target for target in targets)
         is_changed = not x.is_attached or x.version not in (None, compat.version(x.local))
-        if _needs_gradient(x) and (is_target or is_changed) and not compat.in_backward():
+        if x.local.requires_grad and (is_target or is_changed) and not compat.in_backward():
             raise UnsupportedError(
                 f"{name} gets a sharded tensor in code that seqsync cannot follow, such as an "
                 "alias of a custom function's apply, and it is or was changed in place; pass "

@@ -251,8 +251,7 @@ class _Wrap(torch.autograd.Function):
         return Stored.of(Memory(owner, spec, local.detach()), shape, strides)
 
     @staticmethod
-    def backward(ctx: Any, *grads: Any) -> tuple[Tensor | None, ...]:
-        (grad,) = grads
+    def backward(ctx: Any, grad: Any) -> tuple[Tensor | None, ...]:
         return None if grad is None else _local_gradient(grad, ctx.spec), None, None, None, None
 
 
@@ -278,8 +277,7 @@ class _Unwrap(torch.autograd.Function):
         return x.memory.shard().detach()
 
     @staticmethod
-    def backward(ctx: Any, *grads: Any) -> Stored | None:
-        (grad,) = grads
+    def backward(ctx: Any, grad: Any) -> Stored | None:
         if grad is None:
             return None
         owner, spec, shape, strides = ctx.state

@@ -57,8 +57,7 @@ class _JoinAgain(torch.autograd.Function):
         return conv.func(joined, weight, bias, **conv.options)
 
     @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        (grad,) = grads
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         shard, arrived, weight = ctx.saved_tensors
         _, options, route, axis = ctx.conv
         gradients = torch.ops.aten.convolution_backward(

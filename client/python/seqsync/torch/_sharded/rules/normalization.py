@@ -122,8 +122,7 @@ class _Normalize(torch.autograd.Function):
         return _pointwise(_output, norm.dtype, x, mean, gain, bias)
 
     @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        (grad,) = grads
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         norm: Normalization = ctx.norm
         norm.call.enter_backward()
         x, weight, mean, variance = ctx.saved_tensors

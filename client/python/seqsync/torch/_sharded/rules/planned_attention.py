@@ -23,7 +23,6 @@ from torch import Tensor
 
 from seqsync.torch._core.attention.routing import Prepared, prepare_self_attention, torch_state
 from seqsync.torch._core.attention.script import ScriptAttention
-from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.attention import masks, scores
 from seqsync.torch._sharded.attention.masks import Keys, MaskInfo
 from seqsync.torch._sharded.attention.planning import (
@@ -154,11 +153,6 @@ def _depends_on_positions(
     if not options.get("dropout"):
         return False
     return not (script and q.is_cuda and call.group.transport.serves(q.device))
-
-
-def token_placement(call: SplitCall, split: Split, shape: torch.Size) -> Placement:
-    """Returns the placement over [samples, tokens] for a split along one or both of these axes."""
-    return moves.widen(call, split, TOKEN_AXES, shape)
 
 
 def _placement_if_skipping(x: Tensor) -> Placement | None:

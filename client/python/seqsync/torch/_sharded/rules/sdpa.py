@@ -22,6 +22,7 @@ from seqsync.torch._core.attention.kept_kernels import keeping
 from seqsync.torch._core.attention.script import Sdpa
 from seqsync.torch._core.gpu.cudnn_plans import KernelChoices
 from seqsync.torch._plan.whole import Run
+from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.attention import masks
 from seqsync.torch._sharded.attention.planning import HEADS, TOKEN_AXES, TOKENS, operand_dtype
 from seqsync.torch._sharded.call import SplitCall
@@ -32,7 +33,6 @@ from seqsync.torch._sharded.rules.planned_attention import (
     attend,
     can_plan,
     keys_of,
-    token_placement,
 )
 from seqsync.torch._sharded.rules.random import per_rank_stream
 from seqsync.torch._sharded.tensor import (
@@ -269,7 +269,7 @@ def _fill_hidden_padding(call: SplitCall, x: Tensor, mask: Tensor | None) -> Ten
         return x
     whole = full_tensor(mask)
     is_seen = call.readings.read("mask of cross-attention", [whole], lambda: _seen_keys(whole))
-    is_skipped = token_placement(call, split_of(x), x.shape).ranks == NOBODY
+    is_skipped = moves.widen(call, split_of(x), TOKEN_AXES, x.shape).ranks == NOBODY
     if is_seen is None or (is_seen & is_skipped).any():
         return x
     result: Tensor = filled(x)
