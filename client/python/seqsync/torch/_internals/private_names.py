@@ -13,6 +13,7 @@ tests/python/test_private_names.py compares this table with their source and wit
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import importlib
 from collections.abc import Iterator, Mapping
@@ -56,6 +57,7 @@ def paths_of(names: Names) -> Iterator[list[str]]:
             yield [f"{owner}.{name}" for name in entry.split("|")]
 
 
+@dataclasses.dataclass(eq=False)
 class Feature:
     """Something that seqsync does with private names.
 
@@ -67,17 +69,10 @@ class Feature:
         fallback: What happens without the names. None makes them required.
     """
 
-    def __init__(
-        self,
-        subject: str,
-        names: Names | None = None,
-        attributes: Names | None = None,
-        fallback: str | None = None,
-    ) -> None:
-        self.subject = subject
-        self.names = names or {}
-        self.attributes = attributes or {}
-        self.fallback = fallback
+    subject: str
+    names: Names = dataclasses.field(default_factory=dict)
+    attributes: Names = dataclasses.field(default_factory=dict)
+    fallback: str | None = None
 
     @functools.cached_property
     def missing(self) -> str | None:

@@ -9,6 +9,7 @@ and the backward pass computes and differentiates each tile again.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -146,25 +147,21 @@ class _Version:
             )
 
 
+@dataclasses.dataclass(eq=False)
 class _Backward:
     """One backward pass through all tiles."""
 
-    def __init__(
-        self,
-        tiling: Tiling,
-        arguments: Sequence[Tensor],
-        needs_grad: Sequence[bool],
-        autocasts: Sequence[Autocast],
-    ) -> None:
-        self._tiling = tiling
-        self._arguments = arguments
-        self._needs_grad = needs_grad
-        self._autocasts = autocasts
-        self.totals: list[Tensor | None] = [None] * len(arguments)
+    tiling: Tiling
+    arguments: Sequence[Tensor]
+    needs_grad: Sequence[bool]
+    autocasts: Sequence[Autocast]
+
+    def __post_init__(self) -> None:
+        self.totals: list[Tensor | None] = [None] * len(self.arguments)
 
     def add_tile(self, index: int, grads: Sequence[Tensor | None]) -> None:
-        tiling = self._tiling
-        parts = zip(tiling.parts(self._arguments, index), self._needs_grad, strict=True)
+        tiling = self.tiling
+        parts = zip(tiling.parts(self.arguments, index), self.needs_grad, strict=True)
         inputs = [x.detach().requires_grad_(needs_grad) for x, needs_grad in parts]
         tile_grads = [
             None if grad is None else tiling.part(grad, result.axis, index)
@@ -176,15 +173,15 @@ class _Backward:
 
     def differentiable(self, grads: Sequence[Tensor | None]) -> list[Tensor | None]:
         """Serves `create_graph=True`, which keeps the tensors of all tokens anyway."""
-        inputs = [x.view_as(x) for x in self._arguments]  # since one may be passed twice
+        inputs = [x.view_as(x) for x in self.arguments]  # since one may be passed twice
         return self._gradients(inputs, grads)
 
     def _gradients(
         self, inputs: Sequence[Tensor], grads: Sequence[Tensor | None]
     ) -> list[Tensor | None]:
         with self._as_in_forward_pass():
-            results = self._tiling.forward(*inputs)
-        pairs = zip((results[x.position] for x in self._tiling.results), grads, strict=True)
+            results = self.tiling.forward(*inputs)
+        pairs = zip((results[x.position] for x in self.tiling.results), grads, strict=True)
         used = [(y, grad) for y, grad in pairs if grad is not None and y.requires_grad]
         if not used:
             return [None] * len(inputs)
@@ -204,11 +201,11 @@ class _Backward:
     def _add(self, position: int, index: int, term: Tensor) -> None:
         """Autograd gets each gradient once, so that the hooks of DDP, FSDP2 and ZeRO run once."""
         total = self.totals[position]
-        axis = self._tiling.axes[position]
+        axis = self.tiling.axes[position]
         if axis is not None:
             if total is None:
-                total = torch.zeros_like(self._arguments[position])
-            self._tiling.part(total, axis, index).copy_(term)
+                total = torch.zeros_like(self.arguments[position])
+            self.tiling.part(total, axis, index).copy_(term)
         elif total is None:
             total = term.to(torch.promote_types(term.dtype, torch.float32), copy=True)
         else:
@@ -223,7 +220,7 @@ class _Backward:
             stack.enter_context(torch.enable_grad())
             # The script's hooks would move a tile's tensors to the host, only to fetch them again.
             stack.enter_context(saved_tensors_hooks(Tensor.detach, lambda x: x))
-            for autocast in self._autocasts:
+            for autocast in self.autocasts:
                 stack.enter_context(torch.autocast(*autocast, cache_enabled=False))
             yield
 
