@@ -2,6 +2,11 @@
 
 Such a function gets shards (see unknown.py). Any other could hand them to a thread or an extension,
 or read them on one rank, and so gets gathered tensors. Both routes give the numbers of one process.
+
+This is a guess by names. No exact test exists, since the route is chosen before `backward` has run.
+A wrong "no" costs a gather, with a warning. stored.py catches a wrong "yes": any use but a copy
+gathers the tensor and warns, and an extension, an assignment to `.data` or a read by a thread of
+the function raises. It cannot serve a read on one rank alone, whose gather the others do not join.
 """
 
 from __future__ import annotations
