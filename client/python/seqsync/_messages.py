@@ -1,6 +1,7 @@
 """Rewords the error messages of the C library and the daemon in terms of Python calls.
 
 A message is "cause; remedy". The rules replace its phrases, in order, and keep its ranks and nodes.
+The wording that other messages share, such as that of sizes, is here too.
 """
 
 from __future__ import annotations
@@ -122,3 +123,12 @@ def renumber(text: str, first_rank: int) -> str:
         return re.sub(r"\d+", lambda number: str(int(number[0]) + first_rank), ranks[0])
 
     return re.sub(r"\branks? \d+(?:(?:, ?|-| and )\d+)*", shifted, text)
+
+
+def format_size(count: int) -> str:
+    """Returns a `count` of bytes in KiB, MiB or GiB."""
+    if count >= 1 << 30:
+        return f"{count / (1 << 30):.1f} GiB"
+    if count >= 1 << 20:
+        return f"{count / (1 << 20):.1f} MiB"
+    return f"{count / 1024:.1f} KiB"

@@ -150,7 +150,7 @@ def test_gpus_and_their_links_are_reported(start, finish, place):
     assert report["link_bytes_per_second"]["local"] > 0
     plain, split = report["runs"]
     assert split["peak_bytes"] < plain["peak_bytes"] + (32 << 20)  # the links' probe takes 64 MiB
-    assert re.search(r"GPU memory outside PyTorch +1 GiB +2.44 GiB", output)
+    assert re.search(r"GPU memory outside PyTorch +1\.0 GiB +2\.4 GiB", output)
     assert (plain["outside_bytes"], split["outside_bytes"]) == (1024 << 20, 2496 << 20)
     assert report["versions"].keys() >= {"cuda", "nccl"}
 

@@ -142,7 +142,7 @@ def test_the_verdict_says_if_nccl_takes_the_saving(added, is_named):
     vars(runs[1].ranks[0]).update(peak_bytes=512 << 20, outside_bytes=(1000 + added) << 20)
     result = report.as_json(judge(*runs), runs, 2)
     assert result["saves_memory"]
-    assert (f"{added} MiB more are in use outside PyTorch" in result["reason"]) == is_named
+    assert (f"{added}.0 MiB more are in use outside PyTorch" in result["reason"]) == is_named
 
 
 @pytest.mark.parametrize("shares, is_blamed", [([1.0], True), ([1.0, 0.5], False)])

@@ -6,10 +6,12 @@ import math
 import statistics
 from dataclasses import dataclass
 
+from seqsync._messages import format_size
 from seqsync.compare.records import Projection, SplitModel
 from seqsync.compare.runs import CommandRun
 
 PRECISIONS = "bfloat16", "float16", "tf32", "float32"  # from the lowest
+size_text = format_size
 
 
 @dataclass
@@ -93,13 +95,6 @@ def rounding_precision(*runs: CommandRun) -> str:
     """Returns the lowest precision in which a plain and a split run may round differently."""
     found = {x.rounding_precision or x.precision for run in runs for x in run.ranks.values()}
     return min(found, key=PRECISIONS.index, default="float32")
-
-
-def size_text(count: int) -> str:
-    for unit, shift in ("GiB", 30), ("MiB", 20), ("KiB", 10):
-        if count >= 1000 << (shift - 10):
-            return f"{count / (1 << shift):.3g} {unit}"
-    return f"{count} bytes"
 
 
 def peak_bytes(run: CommandRun) -> int | None:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from seqsync._messages import format_size as format_size
 from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.reporting.flops import Imbalance
@@ -235,11 +236,3 @@ def describe_link(speeds: Speeds, is_given: bool) -> str:
         f"planned for {speeds.bandwidth * 8 / 1e6:,g} Mbit/s between nodes "
         f"({source} Speeds(bandwidth={speeds.bandwidth:g}))"
     )
-
-
-def format_size(nbytes: int) -> str:
-    if nbytes >= 1 << 30:
-        return f"{nbytes / (1 << 30):.1f} GiB"
-    if nbytes >= 1 << 20:
-        return f"{nbytes / (1 << 20):.1f} MiB"
-    return f"{nbytes / 1024:.1f} KiB"
