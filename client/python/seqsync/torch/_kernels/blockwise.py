@@ -6,6 +6,7 @@ Tensors are as in `fused.py`.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -33,15 +34,14 @@ def _segments(call: VarlenCall) -> Iterator[tuple[range, range, _Band]]:
 def _by_blocks(
     blocks: list[tiled.Block],
     operands: tuple[Tensor, Tensor, Tensor],
-    forward_of: Callable[..., tuple[Tensor, Tensor]],
-    backward_of: Callable[..., Sequence[Tensor]],
+    kernel: Callable[[tiled.Block, Tensor, Tensor], tiled.Fused | tiled.Dense],
 ) -> Partial:
-    """Merges the results of `blocks`. The two functions get a block and its rows."""
+    """Merges the results of `blocks`. `kernel` gets a block and its rows of q and k."""
     q, k, v = operands
     out, lse = tiled.nothing_seen(q, v.shape[2])
     for block in blocks:
         rows = block.queries
-        part = forward_of(block, q[rows], k[block.keys], v[block.keys])
+        part = kernel(block, q[rows], k[block.keys]).forward(v[block.keys])
         tiled.merge(out[rows], lse[rows], *part)
 
     def backward(rows: list[Tensor], k: Tensor, v: Tensor) -> Sequence[Tensor]:
@@ -50,7 +50,7 @@ def _by_blocks(
         for block in blocks:
             at = block.queries
             keys = block.keys
-            parts = backward_of(block, q[at], k[keys], v[keys], out[at], lse[at], grad[at])
+            parts = kernel(block, q[at], k[keys]).backward(v[keys], out[at], lse[at], grad[at])
             for total, index, part in zip(totals, (at, keys, keys), parts, strict=True):
                 total[index] += part
         return totals
@@ -65,15 +65,7 @@ def dense_kernels(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Op
         for queries, keys, band in _segments(call)
         for block in tiled.blocks(queries.start, queries.stop, keys.start, keys.stop, *band)
     ]
-
-    def forward(block: tiled.Block, q: Tensor, k: Tensor, v: Tensor) -> tuple[Tensor, Tensor]:
-        return tiled.block_forward(block, q, k, v, options.scale)
-
-    def backward(block: tiled.Block, *rows: Tensor) -> Sequence[Tensor]:
-        q, k, v, out, lse, grad = rows
-        return tiled.block_backward(block, q, k, v, out, lse, grad, options.scale)
-
-    return _by_blocks(blocks, (q, k, v), forward, backward)
+    return _by_blocks(blocks, (q, k, v), functools.partial(tiled.Fused, scale=options.scale))
 
 
 def products(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -> Partial:
@@ -90,11 +82,4 @@ def products(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options
     def scores(block: tiled.Block, q: Tensor, k: Tensor) -> tiled.Dense:
         return tiled.Dense(block, (block.queries.start, block.keys.start), q, k, options)
 
-    def forward(block: tiled.Block, q: Tensor, k: Tensor, v: Tensor) -> tuple[Tensor, Tensor]:
-        return scores(block, q, k).forward(v)
-
-    def backward(block: tiled.Block, *rows: Tensor) -> Sequence[Tensor]:
-        q, k, v, out, lse, grad = rows
-        return scores(block, q, k).backward(k, v, out, lse, grad)
-
-    return _by_blocks(blocks, (q, k, v), forward, backward)
+    return _by_blocks(blocks, (q, k, v), scores)

@@ -11,7 +11,7 @@ Tensors are [rows, heads, head_dim] throughout.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -108,62 +108,61 @@ def _has_flash(q: Tensor, block: Block, width: int) -> bool:
     )
 
 
-def block_forward(
-    block: Block, q: Tensor, k: Tensor, v: Tensor, scale: float
-) -> tuple[Tensor, Tensor]:
-    """The output and the log-sum-exp, [rows, heads], of the block's rows `q`, `k` and `v`."""
-    width = max(q.shape[2], v.shape[2])
-    inputs = [_to_kernel(rows, q, width) for rows in (q, k, v)]
-    bias = _bias(block, inputs[0], inputs[1])
-    if q.device.type == "cpu":
-        result = compat.cpu_attention(*inputs, 0.0, block.causal, attn_mask=bias, scale=scale)
-    elif _has_flash(q, block, width):
-        result = compat.flash_attention(*inputs, 0.0, block.causal, scale=scale)
-    else:
-        result = compat.efficient_attention(*inputs, bias, True, 0.0, block.causal, scale=scale)
-    out = _from_kernel(result[0], q.new_empty(0, q.shape[1], v.shape[2]))
-    return out, result[1].squeeze(0).narrow(1, 0, len(q)).t()
+class Fused(NamedTuple):
+    """A block without options and its rows, for PyTorch's fused kernels."""
 
+    block: Block
+    q: Tensor
+    k: Tensor
+    scale: float
 
-def block_backward(
-    block: Block,
-    q: Tensor,
-    k: Tensor,
-    v: Tensor,
-    out: Tensor,
-    lse: Tensor,
-    grad_out: Tensor,
-    scale: float,
-) -> tuple[Tensor, Tensor, Tensor]:
-    """The block's share of dq, dk and dv. `out` and `lse` are those over all keys of each row."""
-    width = max(q.shape[2], v.shape[2])
-    inputs = [_to_kernel(rows, q, width) for rows in (grad_out, q, k, v)]
-    bias = _bias(block, inputs[1], inputs[2])
-    out = _to_kernel(out, q, width)
-    lse = lse.t().unsqueeze(0)
-    rng = torch.zeros((), dtype=torch.int64, device="cpu")  # not read without dropout
-    if q.device.type == "cpu":
-        dq, dk, dv = compat.cpu_attention_backward(
-            *inputs, out, lse, 0.0, block.causal, attn_mask=bias, scale=scale
-        )
-    elif _has_flash(q, block, width):
-        lse = lse.clone(memory_format=torch.contiguous_format)
-        dq, dk, dv = compat.flash_attention_backward(
-            *inputs, out, lse, None, None, len(q), len(k), 0.0, block.causal, rng, rng, scale=scale
-        )
-    else:
-        # As the forward kernel leaves it: padded to a multiple of 32 rows, except on ROCm.
-        lse = pad(lse, (0, 0 if torch.version.hip else -len(q) % 32), value=math.inf)
-        lse = lse.clone(memory_format=torch.contiguous_format)
-        wanted = [True, True, True, False]
-        dq, dk, dv, _ = compat.efficient_attention_backward(
-            *inputs, bias, out, lse, rng, rng, 0.0, wanted, block.causal, scale=scale
-        )
-    return _from_kernel(dq, q), _from_kernel(dk, k), _from_kernel(dv, v)
+    def forward(self, v: Tensor) -> tuple[Tensor, Tensor]:
+        """The output and the log-sum-exp, [rows, heads], of the block's rows `q`, `k` and `v`."""
+        block, q, k, scale = self
+        width = max(q.shape[2], v.shape[2])
+        inputs = [_to_kernel(rows, q, width) for rows in (q, k, v)]
+        bias = _bias(block, inputs[0], inputs[1])
+        if q.device.type == "cpu":
+            result = compat.cpu_attention(*inputs, 0.0, block.causal, attn_mask=bias, scale=scale)
+        elif _has_flash(q, block, width):
+            result = compat.flash_attention(*inputs, 0.0, block.causal, scale=scale)
+        else:
+            result = compat.efficient_attention(*inputs, bias, True, 0.0, block.causal, scale=scale)
+        out = _from_kernel(result[0], q.new_empty(0, q.shape[1], v.shape[2]))
+        return out, result[1].squeeze(0).narrow(1, 0, len(q)).t()
+
+    def backward(self, v: Tensor, out: Tensor, lse: Tensor, grad_out: Tensor) -> Sequence[Tensor]:
+        """The block's share of dq, dk and dv. `out` and `lse` are over all keys of each row."""
+        block, q, k, scale = self
+        width = max(q.shape[2], v.shape[2])
+        inputs = [_to_kernel(rows, q, width) for rows in (grad_out, q, k, v)]
+        bias = _bias(block, inputs[1], inputs[2])
+        out = _to_kernel(out, q, width)
+        lse = lse.t().unsqueeze(0)
+        rng = torch.zeros((), dtype=torch.int64, device="cpu")  # not read without dropout
+        if q.device.type == "cpu":
+            dq, dk, dv = compat.cpu_attention_backward(
+                *inputs, out, lse, 0.0, block.causal, attn_mask=bias, scale=scale
+            )
+        elif _has_flash(q, block, width):
+            lse = lse.clone(memory_format=torch.contiguous_format)
+            sizes = None, None, len(q), len(k)
+            dq, dk, dv = compat.flash_attention_backward(
+                *inputs, out, lse, *sizes, 0.0, block.causal, rng, rng, scale=scale
+            )
+        else:
+            # As the forward kernel leaves it: padded to a multiple of 32 rows, except on ROCm.
+            lse = pad(lse, (0, 0 if torch.version.hip else -len(q) % 32), value=math.inf)
+            lse = lse.clone(memory_format=torch.contiguous_format)
+            wanted = [True, True, True, False]
+            dq, dk, dv, _ = compat.efficient_attention_backward(
+                *inputs, bias, out, lse, rng, rng, 0.0, wanted, block.causal, scale=scale
+            )
+        return _from_kernel(dq, q), _from_kernel(dk, k), _from_kernel(dv, v)
 
 
 class Dense:
-    """A block with options, computed in float32.
+    """A block with options, computed in float32. Its passes are called as those of `Fused`.
 
     `first` has the indices of its first query and key, from which dropout and ALiBi follow.
     """
@@ -175,6 +174,7 @@ class Dense:
         keys = torch.arange(len(k), device=q.device)
         indices = queries + first[0], keys + first[1]
         self.heads = q.shape[1]
+        self.k_rows = k
         self.q = self.by_head(q)
         self.k = self.by_head(k)
         self.logits, self.slope = options.logits(self.q @ self.k.mT, *indices)
@@ -194,9 +194,7 @@ class Dense:
         lse = self.logits.logsumexp(2)
         return ((self.weights(lse) * self.keep) @ self.by_head(v)).transpose(0, 1), lse.t()
 
-    def backward(
-        self, k: Tensor, v: Tensor, out: Tensor, lse: Tensor, grad_out: Tensor
-    ) -> tuple[Tensor, Tensor, Tensor]:
+    def backward(self, v: Tensor, out: Tensor, lse: Tensor, grad_out: Tensor) -> Sequence[Tensor]:
         weights = self.weights(lse.t())
         grad = self.by_head(grad_out)
         delta = (grad * self.by_head(out)).sum(2, keepdim=True)
@@ -204,7 +202,7 @@ class Dense:
         dk = scores.mT @ self.q
         dv = (weights * self.keep).mT @ grad
         dq = (scores @ self.k).transpose(0, 1)
-        return dq, _from_kernel(dk.unsqueeze(0), k), _from_kernel(dv.unsqueeze(0), v)
+        return dq, _from_kernel(dk.unsqueeze(0), self.k_rows), _from_kernel(dv.unsqueeze(0), v)
 
 
 def squares(queries: range, keys: range, band: tuple[int, int], side: int) -> Iterator[Block]:
@@ -231,7 +229,9 @@ def _tile_blocks(tile: Tile, options: Options) -> Iterator[Block]:
     return squares(range(tile.q_row, end), range(tile.k_count), (low, high), _MASK_SIDE)
 
 
-def _dense(tile: Tile, block: Block, q: Tensor, k: Tensor, options: Options) -> Dense:
+def _kernel(tile: Tile, block: Block, q: Tensor, k: Tensor, options: Options) -> Fused | Dense:
+    if options.is_plain:
+        return Fused(block, q, k, options.scale)
     first = block.queries.start + tile.q_first - tile.q_row, block.keys.start + tile.k_first
     return Dense(block, first, q, k, options)
 
@@ -270,11 +270,7 @@ def forward(
             for block in _tile_blocks(tile, options):
                 rows = block.queries
                 keys = block.keys
-                part, part_lse = (
-                    block_forward(block, q[rows], k[keys], v[keys], options.scale)
-                    if options.is_plain
-                    else _dense(tile, block, q[rows], k[keys], options).forward(v[keys])
-                )
+                part, part_lse = _kernel(tile, block, q[rows], k[keys], options).forward(v[keys])
                 merge(out[rows], lse[rows], part, part_lse)
     if sinks is not None:
         out, lse = with_sinks(out, lse, sinks)
@@ -297,12 +293,8 @@ def backward(
         for block in _tile_blocks(tile, options):
             queries = block.queries
             keys = block.keys
-            inputs = k[keys], v[keys], out[queries], lse[queries], grad[queries]
-            parts = (
-                block_backward(block, q[queries], *inputs, options.scale)
-                if options.is_plain
-                else _dense(tile, block, q[queries], k[keys], options).backward(*inputs)
-            )
+            inputs = v[keys], out[queries], lse[queries], grad[queries]
+            parts = _kernel(tile, block, q[queries], k[keys], options).backward(*inputs)
             for total, part in zip((dq[queries], dk[keys], dv[keys]), parts, strict=True):
                 total.add_(part)
         return dk, dv
