@@ -9,7 +9,7 @@ LIMITED = """
     soft, hard = map(int, os.environ["LIMITS"].split())
     resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     try:
-        say(total(Session("a", (), [_c.BucketShape(2 << 20, _c.PARTIAL)], store=Files())))
+        say(total(Session("a", [_c.BucketShape(2 << 20, _c.PARTIAL)], store=Files())))
     except seqsync.Error as error:
         say(error)
 """

@@ -28,7 +28,7 @@ WORKER = """
     while True:
         try:
             if int(os.environ["MIN_RANKS"]):
-                session.register((), ())
+                session.register(())
             say("ranks", total(session))
             while not total(session, len(select.select([0], [], [], 0.02)[0])):
                 large_total(session)

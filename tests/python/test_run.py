@@ -22,7 +22,7 @@ WORKER = """
     batch = _c.Batch(ctypes.sizeof(_c.Batch), ctypes.pointer(_c.Sequence(64, mask=1)), 1)
     while True:
         try:
-            session.register((), ())
+            session.register(())
             ranks = 0
             while not total(session, (HERE / "end").exists()):
                 if ranks != (ranks := large_total(session)) and RANK == 0:
@@ -117,7 +117,7 @@ def test_the_example_survives_the_death_and_return_of_a_node(place):
 def test_a_worker_that_is_restarted_too_late_is_ended(place):
     script = place.script("""
         session = Session("a", min_ranks=1)
-        session.register((), ())
+        session.register(())
         total(session)
         if RANK == 1:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -169,7 +169,7 @@ def test_a_preempted_run_is_no_success(place):
 def test_an_error_ends_the_run_with_its_status(place):
     script = place.script("""
         session = Session("a", min_ranks=1)
-        session.register((), ())
+        session.register(())
         total(session, 1 // RANK)
     """)
     errors = finish(place.start(*RUN, "--nproc_per_node=2", "--max-restarts=3", script), 1)[1]

@@ -215,7 +215,7 @@ def test_an_exception_after_the_end_of_the_job_restarts_nothing(place, launcher)
         session = Session("a", min_ranks=1)
         with session.progress.loop(8):
             try:
-                session.register((), ())
+                session.register(())
                 if RANK == 0:
                     session.abort(seqsync.Error("the cause"))
                     signal.pause()
@@ -234,7 +234,7 @@ def test_a_worker_whose_handler_raises_during_a_wait_is_restarted(place):
             (HERE / "go").write_text("")
             sys.exit()
         session = Session("a", min_ranks=1)
-        session.register((), ())
+        session.register(())
         with session.progress.loop(8):
             if RANK == 1:
                 (HERE / "once").touch()
@@ -257,7 +257,7 @@ def test_a_preempted_worker_may_raise_and_may_be_the_last_to_exit(place, launche
         import select
         signal.signal(signal.SIGTERM, lambda *_: None)
         session = Session("a", min_ranks=1)
-        session.register((), ())
+        session.register(())
         other = os.pidfd_open(total(session, os.getpid()) - os.getpid())
         with session.progress.loop(8):
             try:
@@ -280,7 +280,7 @@ def test_a_restarted_worker_does_not_wait_for_a_job_that_another_node_has_ended(
     script = place.script("""
         session = Session("a", min_ranks=1)
         try:
-            session.register((), ())
+            session.register(())
             if RANK == 0:
                 signal.raise_signal(signal.SIGKILL)
             total(session)

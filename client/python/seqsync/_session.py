@@ -155,7 +155,7 @@ class _Daemon(NamedTuple):
 
 
 class Session:
-    """Joins a job with all ranks and registers its attention layers and gradient buckets.
+    """Joins a job with all ranks and registers its gradient buckets.
 
     A process may hold several sessions. `name` tells their jobs apart and is the same on all ranks.
     Non-finite values pass through every sum, as they do in PyTorch.
@@ -186,7 +186,6 @@ class Session:
     def __init__(
         self,
         name: str,
-        exchanges: Sequence[_c.ExchangeShape] = (),
         buckets: Sequence[_c.BucketShape] = (),
         *,
         rank: int | None = None,
@@ -225,7 +224,7 @@ class Session:
         # It must forget all pointers into the old job. It runs on another thread, with `lock`.
         self.on_reconnect: Callable[[], None] | None = None
         self.name = name
-        self._shapes = exchanges, buckets
+        self._buckets = buckets
         self._before_register = before_register
         self._while_reconnecting: Callable[[], None] | None = None
         self._recovers = False
@@ -272,7 +271,7 @@ class Session:
                 self._joined()
             else:
                 before_register(self)
-                self.register(exchanges, buckets)
+                self.register(buckets)
         except BaseException as error:
             self.abort(error)
             raise
@@ -318,17 +317,10 @@ class Session:
         self.call("session_open_interruptible", ctypes.byref(options), self._callback, None, handle)
         self.ledger.check = None
 
-    def register(
-        self, exchanges: Sequence[_c.ExchangeShape], buckets: Sequence[_c.BucketShape]
-    ) -> None:
-        self.call(
-            "session_register",
-            self,
-            (_c.ExchangeShape * len(exchanges))(*exchanges),
-            len(exchanges),
-            (_c.BucketShape * len(buckets))(*buckets),
-            len(buckets),
-        )
+    def register(self, buckets: Sequence[_c.BucketShape]) -> None:
+        """Registers no exchanges, since each attention layer is added at its first call."""
+        shapes = (_c.BucketShape * len(buckets))(*buckets)
+        self.call("session_register", self, None, 0, shapes, len(buckets))
 
     @property
     def has_supervisor(self) -> bool:
@@ -358,7 +350,7 @@ class Session:
             _c.function("session_close")(handle)
             self._connect(self._options, is_shared=False)
             self._before_register(self)
-            self.register(*self._shapes)
+            self.register(self._buckets)
 
     def reopen(self) -> None:
         """Joins the next generation of an elastic job. An error of this call is final."""

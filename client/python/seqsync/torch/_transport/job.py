@@ -80,7 +80,7 @@ class Job:
     @classmethod
     def open(cls, name: str, buckets: Sequence[Bucket], owner: str, cp_size: int = 0) -> Job:
         """Collective."""
-        job = cls(Session(name, (), _shapes(buckets), owner=owner, cp_size=cp_size))
+        job = cls(Session(name, _shapes(buckets), owner=owner, cp_size=cp_size))
         job.has_buckets = bool(buckets)
         return job
 
@@ -130,7 +130,7 @@ class Job:
 
     def register(self, buckets: Sequence[Bucket]) -> None:
         """Collective, once in each generation of an elastic session."""
-        self.session.register((), _shapes(buckets))
+        self.session.register(_shapes(buckets))
 
     def space(self, layer: Layer) -> int:
         """The `enum seqsync_space` that has the keys and the mask of `layer`."""
