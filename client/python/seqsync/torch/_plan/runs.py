@@ -137,10 +137,6 @@ class Runs:
     def table(self) -> Array:
         return self.values.repeat(self.lengths)
 
-    def at(self, indices: Integers) -> Array:
-        """As `table[indices]`, for indices that are not negative."""
-        return self.values[self.ends.searchsorted(as_array(indices), "right")]
-
     def cut(self, first: Array, count: Array) -> Pieces:
         """Cuts ranges of positions wherever the value changes."""
         ranges, runs, start, lengths = cut_ranges(first, count, self.starts, self.ends)
