@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 TIMEOUT_SETTING = "the timeout of init_process_group() or, without one, SEQSYNC_TIMEOUT_MS"
-_MODEL_CALLS = (
+SAME_CALLS = (
     "make the same model, Step and backward() calls on every rank, in the same order and with the "
     "same shapes, dtypes, requires_grad, no_grad() and no_sync()"
 )
@@ -93,7 +93,7 @@ def reword(text: str, backend: bool) -> str:
     """`text` for a user of the torch.distributed backend, or of a model or `Context`."""
     for pattern, replacement in RULES.items():
         text = re.sub(pattern, replacement, text)
-    return text.replace("<calls>", _BACKEND_CALLS if backend else _MODEL_CALLS)
+    return text.replace("<calls>", _BACKEND_CALLS if backend else SAME_CALLS)
 
 
 def with_advice_on_daemon(text: str, code: str, private_log: str | None, survives: bool) -> str:

@@ -21,15 +21,10 @@ from torch import Tensor
 from seqsync import _c
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._internals import compat
+from seqsync.torch._plan.shapes import FLOATS
 from seqsync.torch._transport.parts import as_words, dense_words, is_dense, write_words
 from seqsync.torch._transport.progress import AsyncSession, Operation, Work
 
-_FLOATS = {
-    torch.float16: _c.F16,
-    torch.bfloat16: _c.BF16,
-    torch.float32: _c.F32,
-    torch.float64: _c.F64,
-}
 _INTEGERS = {
     torch.int8: _c.I8,
     torch.uint8: _c.U8,
@@ -42,7 +37,7 @@ _SUMS = {"SUM": _c.SUM, "PREMUL_SUM": _c.SUM, "AVG": _c.AVG}
 _COMMON = {"MIN": _c.MIN, "MAX": _c.MAX, "PRODUCT": _c.PRODUCT}
 _BITS = {"BAND": _c.BAND, "BOR": _c.BOR, "BXOR": _c.BXOR}
 _REDUCTIONS = (
-    (_FLOATS, _SUMS | _COMMON),
+    (FLOATS, _SUMS | _COMMON),
     (_COMPLEX, _SUMS),
     (_INTEGERS, _COMMON | _BITS | {"SUM": _c.SUM_WRAP}),
     ({torch.bool: _c.U8}, _COMMON | _BITS | {"SUM": _c.MAX}),

@@ -16,14 +16,13 @@ SPLITS = {"auto": 0, "keys": 1, "heads": 2, "queries": 3}
 WIRE_FORMATS = {"f32": 0, "bf16": 1, "int8": 2}
 BUCKETS_MAX = _c.BUCKETS_MAX
 LAYER_MASKS_MAX = 2  # of a job, besides the masks of its batches
-SUMMABLE = {
+FLOATS = {
     torch.float32: _c.F32,
     torch.float64: _c.F64,
     torch.bfloat16: _c.BF16,
     torch.float16: _c.F16,
-    torch.int32: _c.I32,
-    torch.int64: _c.I64,
 }
+SUMMABLE = FLOATS | {torch.int32: _c.I32, torch.int64: _c.I64}
 
 
 @dataclass(frozen=True)

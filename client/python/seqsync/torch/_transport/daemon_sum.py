@@ -18,6 +18,7 @@ from seqsync import _c, _run_job
 from seqsync._patching import patched
 from seqsync._session import Session
 from seqsync.errors import Error
+from seqsync.torch._plan.shapes import FLOATS
 
 # The first sum asks for this much, so that a run near its quota leaves all of that to its turns.
 # It also covers the memory in which the daemon receives the chunks of other nodes.
@@ -25,18 +26,12 @@ SPARE_BYTES = 16 << 20
 _CHUNK_BYTES = 1 << 20
 _CHUNKS_IN_FLIGHT = 3
 _LOCK_SECONDS = 2.0  # the run's thread may wait for a rank whose sum has the lock there
-_TYPES = {
-    torch.float16: _c.F16,
-    torch.bfloat16: _c.BF16,
-    torch.float32: _c.F32,
-    torch.float64: _c.F64,
-}
 
 
 def can_take(x: Tensor) -> bool:
     """Returns whether `x` is a plain row of floats in host memory."""
     is_plain = type(x) is Tensor and x.is_cpu and x.layout == torch.strided
-    return is_plain and x.dtype in _TYPES and x.stride() == (1,) and len(x) > 0
+    return is_plain and x.dtype in FLOATS and x.stride() == (1,) and len(x) > 0
 
 
 def bytes_for(x: Tensor) -> int:
@@ -121,6 +116,6 @@ class SharedBuffer:
         address, size = self._chunk(x, offset)
         ctypes.memmove(address, x.data_ptr() + offset, size)
         handle = ctypes.c_void_p()
-        operands = address, address, size // x.itemsize, _TYPES[x.dtype], _c.SUM
+        operands = address, address, size // x.itemsize, FLOATS[x.dtype], _c.SUM
         self._session.call("all_reduce_begin", self._session, None, *operands, ctypes.byref(handle))
         return handle

@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from seqsync._messages import SAME_CALLS
 from seqsync.errors import Error
 from seqsync.torch._internals.compat import in_backward, unrecorded
 from seqsync.torch._plan.shapes import Bucket
@@ -31,7 +32,7 @@ from seqsync.torch._transport.communicator import Bytes, Communicators
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.host import HostTransport, summable
 from seqsync.torch._transport.job import Job
-from seqsync.torch._transport.log import SAME_CALLS, Log, LogEntry, Position, divergence
+from seqsync.torch._transport.log import Log, LogEntry, Position, divergence
 from seqsync.torch._transport.parts import as_bytes, as_words, dense_words, write_words
 
 _PRIME = (1 << 31) - 1

@@ -26,14 +26,11 @@ import torch
 from torch import Tensor
 
 from seqsync import _session
+from seqsync._messages import SAME_CALLS
 from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._transport.watch import GRACE_SECONDS, POLL_SECONDS
 
-SAME_CALLS = (
-    "make the same model, Step and backward() calls on every rank, in the same order and with the "
-    "same shapes, dtypes, requires_grad, no_grad() and no_sync()"
-)
 _SUCCESSORS_MAX = 4096
 _STORE_KEY = "the rank that is furthest ahead"
 _BLOCKING_CALLS = (
