@@ -20,6 +20,7 @@ from transformers import Seq2SeqTrainer
 
 import seqsync.torch
 from seqsync._option_variables import SPLIT_PREDICTIONS
+from seqsync._patching import patched
 from seqsync.errors import Error, warn
 from seqsync.integrations import wrap_method
 
@@ -32,9 +33,9 @@ def split_rollouts(trainer: Any) -> None:
     setting = _setting_of(_VARIABLE)
     if setting == "0" or trainer.accelerator.cp_size == 1:
         return
+    decorate = wrapping_generate(trainer, functools.partial(_rollout, setting == "1"))
     for name in ("training_step", "prediction_step"):
-        step = _with_split_generate(getattr(trainer, name), trainer, always=setting == "1")
-        setattr(trainer, name, step)
+        setattr(trainer, name, decorate(getattr(trainer, name)))
 
 
 def _setting_of(variable: str) -> str:
@@ -48,15 +49,8 @@ def _setting_of(variable: str) -> str:
 def wrapping_generate(trainer: Any, wrapper: Callable[..., object]) -> Iterator[None]:
     """Replaces `generate` only during a step, since a callback may call it on one rank."""
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
-    attributes = vars(model)
-    previous = attributes.get("generate")
-    attributes["generate"] = functools.partial(wrapper, trainer, model.generate)
-    try:
+    with patched(model, "generate", functools.partial(wrapper, trainer, model.generate)):
         yield
-    finally:
-        del attributes["generate"]
-        if previous is not None:
-            attributes["generate"] = previous
 
 
 def _split_generate(
@@ -64,15 +58,6 @@ def _split_generate(
 ) -> object:
     with seqsync.torch.split(trainer.model):
         return generate(*args, **kwargs)
-
-
-def _with_split_generate(method: Callable[..., Any], trainer: Any, always: bool) -> Any:
-    @functools.wraps(method)
-    def step(*args: Any, **kwargs: Any) -> Any:
-        with wrapping_generate(trainer, functools.partial(_rollout, always)):
-            return method(*args, **kwargs)
-
-    return step
 
 
 def _rollout(
@@ -112,11 +97,8 @@ class Predictions:
         wrap_method(trainer, "evaluation_loop", self._loop)
 
     def _loop(self, loop: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        was_in_loop, self._in_loop = self._in_loop, True
-        try:
+        with patched(self, "_in_loop", True):
             return loop(*args, **kwargs)
-        finally:
-            self._in_loop = was_in_loop
 
     def generates(self, prediction_loss_only: bool) -> bool:
         return (

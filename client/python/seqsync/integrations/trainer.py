@@ -80,7 +80,9 @@ def adapt(trainer: Any, parallelize: Callable[[nn.Module], object]) -> None:
     if size > 1:
         split_predictions(trainer)
     for name in ("training_step", "prediction_step") if sources else ():
-        setattr(trainer, name, _gathering_groups(getattr(trainer, name), accelerator, sources))
+        # TRL gathers rewards and completions with functions that know no accelerator.
+        decorate = _patches.trl_gathers(sources, accelerator)
+        setattr(trainer, name, decorate(getattr(trainer, name)))
     if size > 1:
         trainer.add_callback(_LossScaleCheck(trainer))
         trainer.add_callback(MaxStepsCheck(size))
@@ -167,14 +169,3 @@ def _count_generations(args: Any, size: int, groups: int) -> None:
                 f"time, which is no multiple of num_generations, {generations}; raise the "
                 "batch size"
             )
-
-
-def _gathering_groups(method: Callable[..., Any], accelerator: Any, sources: list[str]) -> Any:
-    """TRL gathers rewards and completions with functions that know no accelerator."""
-
-    @functools.wraps(method)
-    def step(*args: Any, **kwargs: Any) -> Any:
-        with _patches.trl_gathers(sources, accelerator):
-            return method(*args, **kwargs)
-
-    return step
