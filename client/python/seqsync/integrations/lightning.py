@@ -34,9 +34,6 @@ class _Package(NamedTuple):
         """Returns an object below the module `trainer`, given as "submodule:name"."""
         return pkgutil.resolve_name(f"{self.trainer}.{name}")
 
-    def require(self) -> None:
-        require(self.distribution)
-
 
 _PACKAGES = (
     _Package("lightning", "lightning.pytorch", "lightning.fabric"),
@@ -65,7 +62,7 @@ def _likelier_package() -> _Package:
 
 
 _DEFAULT = _likelier_package()
-_DEFAULT.require()
+require(_DEFAULT.distribution)
 Callback: Any = _DEFAULT.find("callbacks:Callback")
 DDPStrategy: Any = _DEFAULT.find("strategies:DDPStrategy")
 
@@ -140,7 +137,7 @@ class SeqSyncStrategy(DDPStrategy):  # type: ignore[misc]
         """A Trainer sets this before it calls any method, and so reveals its package."""
         for package in _imported_packages():
             if isinstance(accelerator, package.find("accelerators:Accelerator")):
-                package.require()
+                require(package.distribution)
                 _change_base(self, DDPStrategy, package.find("strategies:DDPStrategy"))
                 self._package = package
         DDPStrategy.accelerator.fset(self, accelerator)

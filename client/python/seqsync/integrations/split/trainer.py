@@ -7,6 +7,7 @@ with sharded weights, and a rank waits for the others as long as their process g
 from __future__ import annotations
 
 import contextlib
+import functools
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -14,11 +15,10 @@ from typing import Any
 import torch
 from torch import nn
 
-import seqsync.torch
 from seqsync import _patches
 from seqsync._patching import TemporaryPatch
 from seqsync.integrations import trl, versions, wrap_method
-from seqsync.integrations.generation import Predictions, wrapping_generate
+from seqsync.integrations.generation import Predictions, _split_generate, wrapping_generate
 from seqsync.integrations.split import late_metrics
 from seqsync.integrations.split.session import SplitRun
 from seqsync.torch._split.calls import entry, watching
@@ -66,10 +66,8 @@ class _Steps:
     def _train(self, step: Method, /, *args: Any, **kwargs: Any) -> Any:
         if self._session.is_off():
             return step(*args, **kwargs)
-        with contextlib.ExitStack() as stack:
-            trainer = self._trainer
-            stack.enter_context(self.step(trainer.model, _is_standard(trainer, "training_step")))
-            stack.enter_context(late_metrics.if_known(self._trainer))
+        reads_only_loss = _is_standard(self._trainer, "training_step")
+        with self.step(self._trainer.model, reads_only_loss), late_metrics.if_known(self._trainer):
             return step(*args, **kwargs)
 
     def _predict(
@@ -120,8 +118,5 @@ def _modules_of(trainer: Any) -> Iterator[nn.Module]:
 
 
 def _generate_in_turns(trainer: Any, generate: Method, /, *args: Any, **kwargs: Any) -> object:
-    def split_generate(*args: Any, **kwargs: Any) -> object:
-        with seqsync.torch.split(trainer.model):
-            return generate(*args, **kwargs)
-
+    split_generate = functools.partial(_split_generate, trainer, generate)
     return entry.generate_in_turns(trainer.model, generate, split_generate, args, kwargs)
