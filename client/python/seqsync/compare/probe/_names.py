@@ -53,7 +53,9 @@ class TensorNames:
 def _names_in_process() -> dict[int, str]:
     """Searches all modules, since an optimizer does not know to which ones its tensors belong.
 
-    A weight that this misses is compared all the same, without its name.
+    It misses modules that are built after the first step, or that `gc.freeze()` hides. Their
+    weights are still compared, since the runs' tensors are paired by their places. Without its
+    name, a bias gets no allowance for the rounding errors of its layer.
     """
     modules = [x for x in gc.get_objects() if issubclass(type(x), nn.Module)]
     modules = [x for x in modules if "training" in vars(x)]  # Others have failed in `__init__`.

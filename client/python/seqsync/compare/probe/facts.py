@@ -62,7 +62,12 @@ def update_peak(record: RankRecord) -> None:
 
 
 def lowest_precision(autocast_types: Collection[torch.dtype]) -> str:
-    """Looks at all weights, since the optimizer has neither frozen ones nor copies in 16 bits."""
+    """Looks at all weights, since the optimizer has neither frozen ones nor copies in 16 bits.
+
+    The verdict rests on this only if the plain run's graphs hide their types. An unused weight in
+    16 bits then widens its limits, and one that `gc.freeze()` hides may narrow them. Nothing
+    catches either, but the report has the assumed precision as "rounding_precision".
+    """
     tensors = [x for x in gc.get_objects() if issubclass(type(x), Tensor)]
     weights = [x for x in tensors if isinstance(x, nn.Parameter)]
     return precision_of(autocast_types, weights)
