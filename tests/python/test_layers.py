@@ -60,7 +60,7 @@ CALLS_C = "torch._transport", "torch._kernels.native"
 FOREIGN = {
     "torch._split.short.limits": "_attn_implementation",
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
-    "_global_forward_pre_hooks _root_pre_forward "
+    "_global_forward_pre_hooks _root_pre_forward _C _dynamo _set_lru_cache "
     "_has_any_global_hook _gradient_checkpointing_func",
     "torch._models.adapter": "_cp_plan",
     "torch._models.compiled_layers": "_z3_leaf",

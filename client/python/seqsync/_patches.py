@@ -195,12 +195,6 @@ fabric_setup = Patch(
 
 # PyTorch's modules
 
-module_methods = Patch(
-    _MODEL,
-    "torch.nn:Module().forward Module()._call_impl Module().generate",
-    "Wraps the calls of the model's own modules. A call also replaces further methods, "
-    "such as `update` of its KV cache.",
-)
 freezing = Patch(
     _TRAINING, "torch.nn:Module.eval Module.requires_grad_", "Finds a teacher that is built late."
 )
@@ -227,6 +221,12 @@ memory_release = Patch(
     "torch.cuda:empty_cache accelerate.accelerator:Accelerator.free_memory",
     "Frees a model that the script has dropped, and that reference cycles keep alive.",
 )
+
+
+@installs(_MODEL, "torch.nn:Module().forward Module()._call_impl Module().generate")
+def module_methods(module: object, name: str, method: Function) -> None:
+    """Wraps the model's own modules. A call replaces further methods, such as its KV cache's."""
+    vars(module)[name] = method  # `setattr` might pass it on
 
 
 @installs(_CALL, "torch.nn:Module.hooks")
@@ -564,11 +564,6 @@ graph_substitution = Patch(
     "torch.compiler:substitute_in_graph?",
     "Passes Dynamo the function of an extension without its wrapper.",
 )
-graph_order = Patch(
-    _COMPILED,
-    "torch._dynamo:settings",
-    "Fixes the order in which Dynamo tries its graphs, so that a checkpoint repeats the same.",
-)
 cuda_graphs = Patch(
     _MODEL,
     "torch:_TorchCompileInductorWrapper.__call__",
@@ -579,6 +574,16 @@ triton_launches = Patch(
     "triton.runtime.jit:KernelInterface.__getitem__?",
     "Gives a kernel plain tensors, so that each rank may tune it alone.",
 )
+
+
+@installs(_COMPILED, "torch._dynamo:settings")
+def graph_order() -> None:
+    """Has Dynamo try a function's graphs from the oldest on, so that a checkpoint repeats the same.
+
+    Otherwise a call with another length, between a forward pass and its recomputation, would give
+    the recomputation a dynamic graph that saves other tensors.
+    """
+    sys.modules["torch"]._C._dynamo.eval_frame._set_lru_cache(False)
 
 
 @installs(_COMPILED, "torch._dynamo.*:* *.* torch.fx.experimental.symbolic_shapes:_iterate_exprs")
@@ -775,9 +780,6 @@ eager_attention = Patch(
     "transformers.models.*:eager_attention_forward",
     "Replaces eager attention, which is in no registry but in the file of each model.",
 )
-trainer_steps = Patch(
-    _TRAINER, "transformers:Trainer().methods", "Wraps the steps of the script's trainer."
-)
 skip_first_batches = Patch(
     _GROUPS,
     "transformers.trainer:skip_first_batches",
@@ -804,6 +806,12 @@ lightning_log = Patch(
     "pytorch_lightning.core.module:LightningModule.log",
     "Keeps a `forward` that logs from running in each turn.",
 )
+
+
+@installs(_TRAINER, "transformers:Trainer().methods")
+def trainer_steps(trainer: object, name: str, method: Function) -> None:
+    """Wraps the steps of the script's trainer."""
+    setattr(trainer, name, functools.update_wrapper(method, getattr(trainer, name)))
 
 
 @installs(_CALL, "transformers:AttentionInterface()._local_mapping")

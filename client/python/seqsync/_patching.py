@@ -212,11 +212,13 @@ class _PatchingFinder:
 
 
 _finder = _PatchingFinder()
-_imports = Patch(
-    "once a patch awaits its module",
-    "sys:meta_path",
-    "One finder patches each library as it is imported. Importing it early would take seconds.",
-)
+
+
+@installs("once a patch awaits its module", "sys:meta_path")
+def import_finder() -> None:
+    """One finder patches each library as it is imported. Importing it early would take seconds."""
+    if _finder not in sys.meta_path:
+        sys.meta_path.insert(0, _finder)
 
 
 def after_import(name: str, patch: Callable[[ModuleType], object]) -> None:
@@ -225,6 +227,4 @@ def after_import(name: str, patch: Callable[[ModuleType], object]) -> None:
         patch(sys.modules[name])
         return
     _finder.patches.setdefault(name, []).append(patch)
-    if _finder not in sys.meta_path:
-        _imports.note()
-        sys.meta_path.insert(0, _finder)
+    import_finder()

@@ -41,10 +41,8 @@ def group_size(variable: str, value: str, processes: int) -> int:
 
 def wrap_method(trainer: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Has this trainer's method `name` call `wrapper(original, *args, **kwargs)`."""
-    _patches.trainer_steps.note()
     original = vars(trainer).get(name) or functools.partial(_call_of_class, trainer, name)
-    method = functools.partial(wrapper, original)
-    setattr(trainer, name, functools.update_wrapper(method, getattr(trainer, name)))
+    _patches.trainer_steps(trainer, name, functools.partial(wrapper, original))
 
 
 def _call_of_class(trainer: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:

@@ -60,16 +60,6 @@ def call_with_compiler(compiler: object, function: Function, /, *args: Any, **kw
         compat.set_compiler(previous)
 
 
-def keep_order_of_graphs() -> None:
-    """Has Dynamo try the graphs of a function from the oldest on, and not from the latest.
-
-    Otherwise a call with another length, between a forward pass and its recomputation, would give
-    the recomputation a dynamic graph that saves other tensors.
-    """
-    _patches.graph_order.note()
-    torch._C._dynamo.eval_frame._set_lru_cache(False)
-
-
 @dataclasses.dataclass(frozen=True)
 class Compiler:
     """Compiles a function with the backend and the options of the script's `torch.compile`."""

@@ -58,11 +58,10 @@ def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
     wrappers = module.__dict__.setdefault("_seqsync_wrappers", [])
     if (wrapper, method) in wrappers:
         return
-    _patches.module_methods.note()
     wrappers.append((wrapper, method))
     if method == "forward":
         follow_class(module)
-    vars(module)[method] = wrapped(module, wrapper, method)  # `setattr` might pass it on
+    _patches.module_methods(module, method, wrapped(module, wrapper, method))
 
 
 def wrapped(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> Method:

@@ -77,7 +77,7 @@ def _take(captured: dynamo.Captured) -> Function | None:
         run = flex.route_to_rule(captured.module, captured.compiler)
         return constants.logging(run, "flex_attention")
     if traced.is_enabled:
-        dynamo.keep_order_of_graphs()
+        _patches.graph_order()
     for node in own_nodes:
         if reason := traced.REASONS[node.target]:
             node.meta[RUNS_ALONE] = reason
