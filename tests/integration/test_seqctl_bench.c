@@ -364,6 +364,10 @@ static void job_on_the_same_daemons_goes_on(void **state)
     assert_non_null(strstr(text_of(root, "cluster"), "node-a.sock"));
     assert_true(value_of(root, "exchange_64KiB_in_place", "B") == 2 * 64 * KIB);
     json_decref(root);
+    for (int step = 20; step <= 200; step += 20) { /* a busy machine may take any time for all */
+        snprintf(line, sizeof(line), "step %d", step);
+        assert_true(proc_wait_line(cluster.workers[0], line, NULL, SOON_MS));
+    }
     assert_true(cluster_wait(&cluster, SOON_MS, statuses));
     for (uint32_t rank = 0; rank < 4; rank++) {
         assert_int_equal(statuses[rank], 0);

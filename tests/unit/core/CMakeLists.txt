@@ -10,5 +10,6 @@ endforeach()
 target_link_libraries(test_engine_hostile PRIVATE engine_memory)
 seqsync_test(test_quota LABEL unit SOURCES test_quota.c LINK seqsync_core)
 seqsync_test(test_control_log LABEL unit SOURCES test_control_log.c LINK seqsync_cluster)
+set_property(TEST test_engine_bounds PROPERTY TIMEOUT 300) # over 60 s on a busy machine
 # Half a minute each under valgrind.
 set_property(TEST test_core_teams test_engine_bounds APPEND PROPERTY LABELS no-valgrind)
