@@ -12,6 +12,7 @@ import seqsync.torch
 from seqsync.torch._plan import schedule
 from seqsync.torch._samples.comparison import SampleComparison
 from seqsync.torch._samples.sample import Sample
+from seqsync.torch._sharded.kernels.attention import planned
 
 pytestmark = pytest.mark.thorough
 
@@ -288,7 +289,9 @@ def dropout():
         functools.partial(memory_efficient_attention, p=0.25),
     ):
         model = seqsync.torch.parallelize(DroppedWeights(attend))
-        (weights,) = model(torch.arange(64)[None])
+        with mock.patch.object(planned, "keep_local_result") as keep:
+            (weights,) = model(torch.arange(64)[None])
+        assert keep.call_args.kwargs["has_dropout"]  # or a kept result would skip its draws
         weights.sum().backward()
         report = seqsync.torch.explain(model)
         assert report.split_share == 1 and {x.operator for x in report.gathers} == {"whole"}

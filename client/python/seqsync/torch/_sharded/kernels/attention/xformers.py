@@ -64,7 +64,7 @@ def _attention(kernel: KernelCall) -> object:
         return out
     kernel.op.flops = 4 * kernel.first.tensor.numel() * kernel.arguments["key"].shape[1]
     split = choose_split(kernel, "it has one head and one sample")
-    planned.keep_local_result(kernel.op, has_dropout=bool(kernel.arguments.get("p")))
+    planned.keep_local_result(kernel.op, has_dropout=bool(kernel.arguments["dropout_p"]))
     changes = {"bias": _local_bias(kernel, split)} if "bias" in kernel.operands else {}
     return wrap_results(kernel, split, run_local(kernel, split, **changes))
 
