@@ -475,6 +475,31 @@ def experts_and_swapping_in_a_replay(job):
     experts_and_swapping(job, replays=True)
 
 
+class AttrDict(dict):
+    """Many speech models keep their configuration in such a dict."""
+
+    def __init__(self, **values):
+        super().__init__(values)
+        self.__dict__ = self
+
+
+def containers_that_hold_themselves(job):
+    class Configured(Net):
+        def forward(self, x):
+            self.small.calls += 1
+            scale = self.small.scale * self.large.scale * self.ring[1][0]
+            return super().forward(x) * scale / self.small["calls"]
+
+    model = job.wrap(Configured)
+    (net,) = job.nets
+    net.small = AttrDict(scale=1 + job.rank / 2, calls=job.rank, rates=[8, 2])
+    net.large = AttrDict(scale=1 - job.rank / 4, **{f"option{i}": i for i in range(200)})
+    net.ring = [0.5]
+    net.ring.append(net.ring)
+    train(job, model, lambda x, _: error(model(x), x))
+    job.log += [net.small.calls, net.small["calls"], vars(net.large) is net.large]
+
+
 FOR_ALL_WRAPPERS = (
     *(attributes, attribute_with_a_graph, global_variables, features_from_a_hook),
     *(arguments_are_changed, generators_of_the_model, checkpoints_draw_again, pipeline),
@@ -484,5 +509,5 @@ FOR_DDP = (
     *(gradients_of_the_model_itself, lora_beside, two_experts, block_swapping),
     *(swapping_by_tensor_hook, swapping_by_attribute, experts_and_swapping),
     *(experts_and_swapping_in_a_replay, oldest_entry_is_evicted, state_deep_in_the_model),
-    hook_on_the_node_of_a_weight,
+    *(hook_on_the_node_of_a_weight, containers_that_hold_themselves),
 )

@@ -23,8 +23,12 @@ def is_scalar(value: object) -> bool:
     return type(value) in SCALARS or issubclass(type(value), _OTHER_SCALARS)
 
 
-def is_data(value: Any) -> bool:
-    """Returns whether `value` consists of tensors, arrays and scalars. Parameters do not count."""
+def is_data(value: Any, outer: tuple[int, ...] = ()) -> bool:
+    """Returns whether `value` consists of tensors, arrays and scalars. Parameters do not count.
+
+    Nor does a container that holds itself, as with `self.__dict__ = self`, since a copy may lose
+    that link. `outer` has the ids of the containers around `value`.
+    """
     kind: type = type(value)
     if kind in SCALARS or issubclass(kind, SentLate):
         return True
@@ -34,13 +38,16 @@ def is_data(value: Any) -> bool:
         return not value.dtype.hasobject
     if not issubclass(kind, CONTAINERS):
         return is_scalar(value) and can_send(value)  # pickle cannot name a local class
+    if id(value) in outer:
+        return False
+    outer = *outer, id(value)
     items = list(dict.values(value) if isinstance(value, dict) else value)  # a thread may add some
-    if not all(map(is_data, items)):
+    if not all(is_data(x, outer) for x in items):
         return False
     if kind in CONTAINERS:
         has_plain_keys = kind is not dict or SCALARS.issuperset(map(type, list(value)))
         return has_plain_keys or can_send(stable_copy(value, {}))
-    return is_data(getattr(value, "__dict__", {})) and can_send(stable_copy(value, {}))
+    return is_data(getattr(value, "__dict__", {}), outer) and can_send(stable_copy(value, {}))
 
 
 def stable_copy(value: Any, copies: dict[int, Any]) -> Any:
