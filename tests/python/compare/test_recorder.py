@@ -1,0 +1,98 @@
+"""The probe of seqsync-compare records the steps of a rank, here without the command."""
+
+import os
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.utils.data import DataLoader
+from turns.support import launch as launch
+
+from seqsync.compare.probe.recorder import StepRecorder
+from seqsync.compare.records import ProbeRequest, read_all
+
+STEPS = 3
+
+
+@pytest.fixture
+def record(launch, tmp_path):
+    """`record(script)` returns the record of rank 0, and the result of its script."""
+
+    def main(script):
+        StepRecorder(ProbeRequest(str(tmp_path), STEPS + 1, os.getpid())).install()
+        return script()
+
+    def run(script):
+        result, _ = launch(main, script)
+        records = read_all(tmp_path)
+        assert records, "no step was recorded"
+        return records[0], result
+
+    return run
+
+
+def train(model, before_step=lambda: None, loader_class=DataLoader):
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    results = []
+    for x in loader_class(torch.randn(STEPS, 4)):
+        model(x).sum().backward()
+        results.append(before_step())
+        optimizer.step()
+    return results
+
+
+def test_a_step_has_its_batch_and_its_norm(record):
+    def script():
+        model = nn.Linear(4, 4)
+        return train(model, lambda: nn.utils.clip_grad_norm_(model.parameters(), 0.1).item())
+
+    rank, norms = record(script)
+    assert [(step.batches, *step.norms) for step in rank.steps] == [(1, x) for x in norms]
+
+
+def test_the_norm_of_fsdp1_is_recorded(record):
+    def script():
+        model = FullyShardedDataParallel(nn.Linear(4, 4), device_id=torch.device("cpu"))
+        return train(model, lambda: model.clip_grad_norm_(0.1).item())
+
+    rank, norms = record(script)
+    assert [step.norms for step in rank.steps] == [[x] for x in norms]
+
+
+def test_a_batch_that_accelerate_reads_ahead_counts_for_its_own_step(record):
+    from accelerate.data_loader import DataLoaderShard
+
+    rank, _ = record(lambda: train(nn.Linear(4, 4), loader_class=DataLoaderShard))
+    assert [step.batches for step in rank.steps] == [1] * STEPS
+
+
+def test_a_sum_in_bfloat16_lowers_the_precision(record):
+    def script():
+        model = nn.Linear(4, 4)
+        train(model, lambda: dist.all_reduce(model.weight.grad.bfloat16()))
+
+    rank, _ = record(script)
+    assert (rank.precision, rank.rounding_precision) == ("float32", "bfloat16")
+
+
+@pytest.mark.parametrize("has_scaler", [False, True], ids=["plain", "with_scaler"])
+def test_an_own_step_is_recorded(record, has_scaler):
+    from accelerate import Accelerator
+    from accelerate.optimizer import AcceleratedOptimizer
+
+    def script():
+        weight = nn.Parameter(torch.ones(4))
+        optimizer = torch.optim.SGD([weight], 0.1)
+        optimizer.step = lambda closure=None: weight.data.sub_(weight.grad)
+        scaler = torch.amp.GradScaler("cpu", enabled=has_scaler)
+        if has_scaler:  # as `prepare` does for float16 on a GPU
+            Accelerator(cpu=True)
+            optimizer = AcceleratedOptimizer(optimizer, scaler=scaler)
+        for _ in range(STEPS):
+            scaler.scale(weight.sum()).backward()
+            optimizer.step()
+
+    rank, _ = record(script)
+    assert [step.updates for step in rank.steps] == [1] * STEPS
