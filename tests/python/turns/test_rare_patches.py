@@ -8,15 +8,17 @@ import warnings
 import pytest
 import torch
 import torch.distributed as dist
-from _split import loops, test_fsdp1
-from _split.support import PROBES, WIDTH, Block, Job, Net, compare, error
+from _split import loops, short
+from _split.short import threshold
+from _split.support import PROBES, WIDTH, Block, Job, Net, compare, count, error, expecting
+from launch_support import finish, line
 from parity import assert_close, assert_same_gradients, pair
 from torch import nn
 from torch.utils.checkpoint import CheckpointFunction
 from versions import needs
 
 import seqsync.torch
-from turns import test_trainer
+from turns import test_drawn_steps, test_loop, test_trainer
 from turns.support import launch as launch
 from turns.support import set_variable
 from turns.support import with_deepspeed as with_deepspeed
@@ -42,7 +44,11 @@ def in_no_wrapper():
 
 
 def late_teacher():
-    Job("DDP").wrap(sequential)
+    job = Job("DDP")
+    model = job.wrap(sequential)
+    job.train(model, lambda x, _: error(model(x), x), steps=1)
+    PROBES.clear()
+    torch.manual_seed(0)  # all ranks need the same weights
     return Net().eval().requires_grad_(False)
 
 
@@ -56,16 +62,16 @@ def of_fabric():
     return Fabric(accelerator="cpu", devices=1).setup_module(sequential())
 
 
-@pytest.mark.parametrize(
-    "make", [in_no_wrapper, late_teacher, of_accelerate, pytest.param(of_fabric, marks=thorough)]
-)
+@thorough
+@pytest.mark.parametrize("make", [in_no_wrapper, late_teacher, of_accelerate, of_fabric])
 def test_a_model_without_ddp_is_found(launch, make):
     def script():
         set_variable(2)
         torch.manual_seed(0)
         model = make()
         dist.barrier()  # an offer waits only a few seconds
-        loss = model(torch.randn(1, 1100, WIDTH)).mean()  # longer than a prompt
+        with threshold("0"):
+            loss = model(torch.randn(1, 1100, WIDTH)).mean()  # longer than a prompt
         if loss.requires_grad:
             loss.backward()
         assert PROBES["own tokens"] < 0.6 * PROBES["tokens"]
@@ -125,6 +131,7 @@ def boosted(job):
         optimizer.zero_grad()
 
 
+@thorough
 def test_a_stand_in_for_colossalai_takes_turns(launch, monkeypatch):
     module = types.ModuleType("colossalai.booster.booster")
     module.Booster = Booster
@@ -145,43 +152,47 @@ def armed_by_the_script(job):
     job.train(model, loss_of, steps=2)
 
 
-class Mlp(nn.Sequential):
-    """Each matrix fills a bucket of 1 MiB."""
-
-    def __init__(self):
-        super().__init__(nn.Linear(WIDTH, 1 << 14), nn.Linear(1 << 14, WIDTH))
-
-    def forward(self, x):
-        return self[1](self[0](x).tanh()).tanh()
-
-
-class Wide(Net):
-    def __init__(self):
-        super().__init__(reentrant=False)
-        self.blocks = nn.ModuleList([Mlp(), Mlp()])
-
-
-def compiled_in_small_buckets(job):
-    """Inside a call of DDP, Dynamo would cut its graphs at the buckets."""
-    torch.compiler.reset()
-    model = job.wrap(Wide, bucket_cap_mb=1)
-    for block in job.nets[0].blocks:
-        block.compile(backend="aot_eager")
-    job.train(model, lambda *_: error(model(job.batch(40)), 1), steps=1)
-
-
+@thorough
 @pytest.mark.parametrize(
-    "loop",
-    [
-        loops.joining,
-        loops.unused_weights,
-        loops.barrier_and_new_group,
-        armed_by_the_script,
-        pytest.param(compiled_in_small_buckets, marks=[thorough, needs_compiler]),
-    ],
+    "loop", [loops.joining, loops.barrier_and_new_group, short.two_calls, armed_by_the_script]
 )
 def test_ddp(launch, loop):
     launch(compare, 2, [("DDP", loop)])
+
+
+class WithCompiledPositions(Net):
+    def __init__(self):
+        super().__init__()
+        self.up = nn.Parameter(torch.zeros(WIDTH, 1 << 15))  # each fills a bucket of 1 MiB
+        self.down = nn.Parameter(torch.zeros(1 << 15, WIDTH))
+
+    def positions(self, length):
+        return (torch.ones(length, WIDTH) @ self.up).tanh() @ self.down
+
+    def forward(self, x):
+        return super().forward(x + self.positions(x.shape[1]))
+
+
+@thorough
+@needs_compiler
+def test_all_ranks_compile_the_same_graphs(launch):
+    """Inside a call of DDP, Dynamo cuts its graphs at the buckets."""
+
+    def backend(graph, _inputs):
+        count("graphs")
+        return graph.forward
+
+    def script():
+        set_variable(2)
+        job = Job("DDP")
+        model = job.wrap(WithCompiledPositions, bucket_cap_mb=1)
+        (net,) = job.nets
+        net.positions = torch.compile(net.positions, backend=backend, dynamic=False)
+        job.train(model, lambda x, _: error(model(x), x), steps=1)
+        return PROBES["graphs"]
+
+    first, second = launch(script)
+    assert first == second
 
 
 def with_timers(job):
@@ -193,18 +204,67 @@ def with_timers(job):
 @pytest.mark.xdist_group("frameworks")
 @pytest.mark.parametrize("loop", [with_timers, loops.zero_grad_after_the_call])
 def test_zero(launch, with_deepspeed, loop):
-    launch(compare, 2, [("ZeRO-2", loop)])
+    launch(compare, 2, [("ZeRO-3", loop)])
 
 
 @thorough
-def test_a_unit_of_fsdp1_may_run_after_the_call(launch):
-    launch(compare, 2, [("FSDP1", test_fsdp1.inner_unit_around_the_call)])
+@pytest.mark.xdist_group("frameworks")
+def test_an_engine_steps_only_in_the_last_turn(launch, with_deepspeed):
+    def as_in_accelerate(module, optimizer):
+        engine, *_ = test_loop.in_zero_2(module, optimizer)
+        return engine, lambda loss: (engine.backward(loss), engine.step()), lambda: None
+
+    launch(test_loop._compare, [(as_in_accelerate, {})])
+
+
+@expecting(whole=True, warning="must run once for each batch")
+def logging_in_forward(job):
+    options = {"has_own_step": False, "has_checkpoints": False, "threshold": "0"}
+    test_drawn_steps.Step(seed=0, habits=["counts"], accumulation=1, **options)(job)
+
+
+@thorough
+@pytest.mark.xdist_group("frameworks")
+def test_a_forward_of_lightning_logs_once(launch):
+    importlib.import_module("lightning")
+    launch(compare, 2, [("lightning", logging_in_forward)])
+
+
+def second_call_in_a_later_step(job):
+    model = job.wrap()
+    job.train(model, lambda x, step: error(model(model(x) if step else x), x), steps=2)
+
+
+@thorough
+def test_fsdp1_may_gather_for_a_second_call(launch):
+    launch(compare, 2, [("FSDP1 SHARD_GRAD_OP original prefetch", second_call_in_a_later_step)])
 
 
 @thorough
 def test_trainer_pads_logits_without_computing_them(launch, tmp_path):
     importlib.import_module("transformers.trainer")
     launch(test_trainer.compare, test_trainer.with_uneven_evaluation, tmp_path)
+
+
+def test_the_others_learn_of_an_error_while_a_thread_delays_the_exit(place):
+    script = """
+        session = Session("a", store=Files())
+        if RANK == 1:
+            sys.stdin.readline()
+            threading.Thread(target=sys.stdin.read).start()
+            1 / 0
+        say("open")
+        try:
+            total(session)
+        except seqsync.Error as error:
+            say(error)
+    """
+    first, second = place.ranks(script, [0, 0])
+    assert line(first) == "open"
+    second.stdin.write(b"\n")
+    assert "rank 1: ZeroDivisionError" in line(first)
+    finish(second, 1)
+    finish(first)
 
 
 def test_token_ids_are_split_at_their_embedding(ranks):
@@ -216,6 +276,11 @@ def test_token_ids_are_split_at_their_embedding(ranks):
     ranks(script)
 
 
+class Layer(nn.Linear):
+    def forward(self, x):
+        return super().forward(x).tanh().sin()
+
+
 @thorough
 @needs_compiler
 def test_a_recomputation_runs_the_graphs_of_its_forward_pass(ranks):
@@ -225,12 +290,13 @@ def test_a_recomputation_runs_the_graphs_of_its_forward_pass(ranks):
         def backend(graph, _inputs):
             return lambda *args: ran.append(id(graph)) or graph(*args)
 
-        model = seqsync.torch.parallelize(Wide())
-        for block in model.blocks:
+        model = Net(reentrant=False)
+        model.blocks = nn.ModuleList([Layer(WIDTH, WIDTH)])
+        for block in seqsync.torch.parallelize(model).blocks:
             block.compile(backend=backend)
-        loss = model(sample()).mean()
+        loss = model(torch.ones(2, 40, WIDTH)).mean()
         of_forward_pass = set(ran)
-        model(torch.ones(1, 56, WIDTH))  # which makes a dynamic graph
+        model(torch.ones(3, 56, WIDTH))  # which makes a dynamic graph
         assert set(ran) > of_forward_pass
         ran.clear()
         loss.backward()
