@@ -217,8 +217,8 @@ _finder = _PatchingFinder()
 @installs("once a patch awaits its module", "sys:meta_path")
 def import_finder() -> None:
     """One finder patches each library as it is imported. Importing it early would take seconds."""
-    if _finder not in sys.meta_path:
-        sys.meta_path.insert(0, _finder)
+    others = [finder for finder in sys.meta_path if finder is not _finder]
+    sys.meta_path[:] = [_finder, *others]  # A finder that has come since might hide the module.
 
 
 def after_import(name: str, patch: Callable[[ModuleType], object]) -> None:
