@@ -4,7 +4,9 @@ import os
 
 import pytest
 import torch
+from parity import assert_close, pair
 
+import seqsync.torch
 from _sharded import operator_samples
 from seqsync.torch._sharded.tensor import Sharded
 
@@ -36,6 +38,26 @@ def test_one_operator(ranks):
     name = os.environ.get("OPERATOR", "cumsum")
     for counts, wrong in ranks(operator_samples.run, 25, lambda op: op.name.split(".")[-1] == name):
         assert wrong == [] and counts["refused"] == 0 and counts["right"] > 0, counts
+
+
+class SkippingNans(torch.nn.Linear):
+    def forward(self, x):
+        y = super().forward(x)
+        y = y.masked_fill(y > 0.5, torch.nan)
+        return torch.cat([y.nanmean(1), y.nansum(1)])
+
+
+def reductions_with_nans():
+    torch.manual_seed(0)
+    model, reference = pair(SkippingNans(4, 4))
+    x = torch.randn(1, 41, 4)
+    assert_close(model(x), reference(x))
+    report = seqsync.torch.explain(model)
+    assert report.split_share == 1 and not report.gathers
+
+
+def test_nanmean_and_nansum_skip_nans_across_ranks(ranks):
+    ranks(reductions_with_nans)
 
 
 def test_no_attribute_of_the_sharded_tensor_hides_one_of_pytorch():

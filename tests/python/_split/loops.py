@@ -53,6 +53,18 @@ def sync_chosen_after_the_call(job):
             job.step(model)
 
 
+def second_call_without_sync(job):
+    """The first call has asked for an average, and the second does not cancel that."""
+    model = job.wrap()
+
+    def loss_of(x, _):
+        loss = error(model(x), x)
+        with model.no_sync():
+            return loss + error(model(job.batch()), 1)
+
+    job.train(model, loss_of, steps=2)
+
+
 @expecting(tolerance=1e-2)
 def scaled_float16(job):
     """The first scale overflows, so that step must be skipped."""

@@ -310,3 +310,7 @@ def _turns_with_fabric():
 def test_a_loop_over_turns_takes_a_model_of_fabric(launch):
     importlib.import_module("lightning.fabric")
     launch(_turns_with_fabric)
+
+
+def test_a_call_under_no_sync_leaves_an_earlier_average_due(launch):
+    launch(compare, 2, cases("DDP", loops.second_call_without_sync))
