@@ -140,7 +140,7 @@ def main(words):
             with (package / name).open("a") as file:
                 file.write(SWITCHES.format(folder=str(switches), names=set(table())))
         paths = filter(None, [folder, str(TESTS), os.environ.get("PYTHONPATH")])
-        variables = {"PYTHONPATH": os.pathsep.join(paths), "SEQSYNC_TEST_SHARE": ""}
+        variables = {"PYTHONPATH": os.pathsep.join(paths)}
         command = [sys.executable, "-m", "pytest", "-p", "suite.without_patches", "-q", "-rN"]
         command += ["-p", "no:cacheprovider", "--tb=short", "--show-capture=no"]
         command += ["-o", "console_output_style=classic", "--disable-warnings"]
