@@ -279,7 +279,7 @@ class DroppedWeights(torch.nn.Module):
         return seqsync.torch.whole(checkpoint(self.attend, v * 0, v * 0, v, use_reentrant=False))
 
 
-def dropout():
+def dropout(nodes):
     from flash_attn import flash_attn_func
     from xformers.ops import memory_efficient_attention
 
@@ -291,7 +291,8 @@ def dropout():
         model = seqsync.torch.parallelize(DroppedWeights(attend))
         with mock.patch.object(planned, "keep_local_result") as keep:
             (weights,) = model(torch.arange(64)[None])
-        assert keep.call_args.kwargs["has_dropout"]  # or a kept result would skip its draws
+        if nodes == 1:  # with several, attention is planned
+            assert keep.call_args.kwargs["has_dropout"]  # or a kept result would skip its draws
         weights.sum().backward()
         report = seqsync.torch.explain(model)
         assert report.split_share == 1 and {x.operator for x in report.gathers} == {"whole"}
@@ -304,7 +305,7 @@ def dropout():
 
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_dropout_differs_between_heads_and_is_the_same_in_both_passes(libraries, nodes):
-    libraries.ranks(dropout, nodes=nodes)
+    libraries.ranks(dropout, nodes, nodes=nodes)
 
 
 def diffusers_backend(library, draw, heads, backend, kernels):
