@@ -21,10 +21,12 @@
 #define WIRE_FEATURE_TURNS UINT64_C(16)         /* PlanCalls may ask for turns */
 #define WIRE_FEATURE_PAUSE UINT64_C(32)         /* PollPause and PausePolled */
 #define WIRE_FEATURE_REPORTS UINT64_C(64)       /* Report */
+#define WIRE_FEATURE_SIZES UINT64_C(128)        /* PlanCalls.least_size */
 /* All that this release supports. */
 #define WIRE_WORKER_FEATURES                                                                       \
     (WIRE_FEATURE_UNKNOWN_FIELDS | WIRE_FEATURE_ELASTIC | WIRE_FEATURE_WORKLOAD |                  \
-     WIRE_FEATURE_CALLS | WIRE_FEATURE_TURNS | WIRE_FEATURE_PAUSE | WIRE_FEATURE_REPORTS)
+     WIRE_FEATURE_CALLS | WIRE_FEATURE_TURNS | WIRE_FEATURE_PAUSE | WIRE_FEATURE_REPORTS |         \
+     WIRE_FEATURE_SIZES)
 
 /* A SEQPACKET datagram, which a socket's usual buffer takes. */
 #define WIRE_WORKER_FRAME_MAX (128 * 1024)

@@ -543,7 +543,7 @@ struct seqsync_session *seqsync_step_session(const struct seqsync_step *step)
 static int calls_request(struct seqsync_session *session, const char *caller,
                          const struct seqsync_call_cost *costs,
                          const struct seqsync_call_rates *rates, const struct seqsync_turns *turns,
-                         struct seqsync_call_group *ret)
+                         uint32_t least_size, struct seqsync_call_group *ret)
 {
     Seqsync__Worker__WorkerMessage message = SEQSYNC__WORKER__WORKER_MESSAGE__INIT;
     Seqsync__Worker__PlanCalls request = SEQSYNC__WORKER__PLAN_CALLS__INIT;
@@ -555,7 +555,8 @@ static int calls_request(struct seqsync_session *session, const char *caller,
     if (rates->rank_rate == 0 || rates->link_rate == 0 || rates->local_rate == 0) {
         return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: a rate is 0", caller);
     }
-    if ((session->features & (turns != NULL ? WIRE_FEATURE_TURNS : WIRE_FEATURE_CALLS)) == 0) {
+    const uint64_t of_turns = least_size > 0 ? WIRE_FEATURE_SIZES : WIRE_FEATURE_TURNS;
+    if ((session->features & (turns != NULL ? of_turns : WIRE_FEATURE_CALLS)) == 0) {
         return seqsync__fail(session, SEQSYNC_ERR_VERSION,
                              "libseqsync %s asks for a plan of %s, which the daemon at %s does not "
                              "support; upgrade seqsyncd",
@@ -573,6 +574,7 @@ static int calls_request(struct seqsync_session *session, const char *caller,
         request.fits_whole.data = (uint8_t *)(uintptr_t)turns->fits_whole; /* only read */
         request.fits_whole.len = count;
         request.weight_bytes = turns->weight_bytes;
+        request.least_size = least_size;
     }
     message.body_case = SEQSYNC__WORKER__WORKER_MESSAGE__BODY_PLAN_CALLS;
     message.plan_calls = &request;
@@ -594,12 +596,13 @@ int seqsync_calls_plan(struct seqsync_session *session, const struct seqsync_cal
 {
     const int r = seqsync__check(session);
 
-    return r != 0 ? r : calls_request(session, __func__, costs, rates, NULL, ret);
+    return r != 0 ? r : calls_request(session, __func__, costs, rates, NULL, 0, ret);
 }
 
-int seqsync_turns_plan(struct seqsync_session *session, const struct seqsync_call_cost *costs,
-                       const struct seqsync_call_rates *rates, const struct seqsync_turns *turns,
-                       struct seqsync_call_group *ret)
+static int turns_request(struct seqsync_session *session, const char *caller,
+                         const struct seqsync_call_cost *costs,
+                         const struct seqsync_call_rates *rates, const struct seqsync_turns *turns,
+                         uint32_t least_size, struct seqsync_call_group *ret)
 {
     const int r = seqsync__check(session);
 
@@ -607,11 +610,26 @@ int seqsync_turns_plan(struct seqsync_session *session, const struct seqsync_cal
         return r;
     }
     if (turns == NULL || turns->fits_whole == NULL) {
-        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: an argument is NULL", __func__);
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID, "%s: an argument is NULL", caller);
     }
     if (turns->group_size == 0 || (uint32_t)session->world_size % turns->group_size != 0) {
         return seqsync__fail(session, SEQSYNC_ERR_INVALID,
-                             "%s: the size of a group must divide the world size", __func__);
+                             "%s: the size of a group must divide the world size", caller);
     }
-    return calls_request(session, __func__, costs, rates, turns, ret);
+    return calls_request(session, caller, costs, rates, turns, least_size, ret);
+}
+
+int seqsync_turns_plan(struct seqsync_session *session, const struct seqsync_call_cost *costs,
+                       const struct seqsync_call_rates *rates, const struct seqsync_turns *turns,
+                       struct seqsync_call_group *ret)
+{
+    return turns_request(session, __func__, costs, rates, turns, 0, ret);
+}
+
+int seqsync_turns_plan_sizes(struct seqsync_session *session, const struct seqsync_call_cost *costs,
+                             const struct seqsync_call_rates *rates,
+                             const struct seqsync_turns *turns, uint32_t least_size,
+                             struct seqsync_call_group *ret)
+{
+    return turns_request(session, __func__, costs, rates, turns, least_size, ret);
 }

@@ -30,7 +30,8 @@ void driver_plan_calls(struct driver *driver, struct driver_worker *worker,
     const struct turns_input turns = {.calls = input,
                                       .group_size = message->group_size,
                                       .fits_whole = message->fits_whole.data,
-                                      .weight_bytes = message->weight_bytes};
+                                      .weight_bytes = message->weight_bytes,
+                                      .least_size = message->least_size};
     const int status =
         message->group_size > 0 ? turns_plan(&turns, job->calls) : calls_plan(&input, job->calls);
     if (status < 0) {

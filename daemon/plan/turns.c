@@ -99,18 +99,10 @@ static uint32_t turns_choose(const double *steps, uint32_t most)
     return turns;
 }
 
-int turns_plan(const struct turns_input *input, struct seqsync_call_group *ret)
+static void groups_fill(const struct turns_input *input, const struct entry *entries,
+                        uint32_t turns, struct seqsync_call_group *ret)
 {
     const uint32_t size = input->group_size;
-    struct entry *entries = calloc(input->calls.rank_count, sizeof(*entries));
-    double steps[SEQSYNC_RANKS_MAX + 1] = {0};
-
-    if (entries == NULL) {
-        return -ENOMEM;
-    }
-    entries_fill(input, entries);
-    steps_fill(input, entries, steps);
-    const uint32_t turns = turns_choose(steps, size);
 
     for (uint32_t at = 0; at < input->calls.rank_count; at++) {
         const struct entry *call = &entries[at];
@@ -122,6 +114,38 @@ int turns_plan(const struct turns_input *input, struct seqsync_call_group *ret)
                                         .seconds = has_turn ? call->turn : call->whole,
                                         .whole_seconds = call->whole};
     }
+}
+
+/* The largest power of two below @size that divides it. */
+static uint32_t next_size(uint32_t size)
+{
+    const uint32_t lowest_bit = size & (~size + 1);
+
+    return lowest_bit == size ? size / 2 : lowest_bit;
+}
+
+int turns_plan(const struct turns_input *input, struct seqsync_call_group *ret)
+{
+    const uint32_t least = input->least_size > 0 ? input->least_size : input->group_size;
+    struct entry *entries = calloc(input->calls.rank_count, sizeof(*entries));
+    struct turns_input sized = *input;
+    double steps[SEQSYNC_RANKS_MAX + 1] = {0};
+    double best = HUGE_VAL;
+
+    if (entries == NULL) {
+        return -ENOMEM;
+    }
+    do {
+        entries_fill(&sized, entries);
+        steps_fill(&sized, entries, steps);
+        const uint32_t turns = turns_choose(steps, sized.group_size);
+
+        if (steps[turns] < CALLS_STEP_SHARE * best) {
+            best = steps[turns];
+            groups_fill(&sized, entries, turns, ret);
+        }
+        sized.group_size = next_size(sized.group_size);
+    } while (sized.group_size >= least && sized.group_size > 1);
     free(entries);
     return 0;
 }

@@ -15,11 +15,15 @@ struct turns_input {
     uint32_t group_size;       /* divides calls.rank_count */
     const uint8_t *fits_whole; /* [rank_count]; a call with 0 always gets a turn */
     uint64_t weight_bytes;     /* that all ranks exchange in each pass, while they compute */
+    uint32_t least_size;       /* of smaller groups that may be chosen; 0 = none */
 };
 
 /*
  * Fills @ret, [rank_count], with the fewest turns whose step is the shortest, up to CALLS_SLACK. If
  * all calls fit whole, turns must bring the step down to CALLS_STEP_SHARE. Returns 0 or -ENOMEM.
+ *
+ * The smaller sizes are the powers of two that divide group_size. Each needs more memory than the
+ * larger ones, so it must bring their step down to CALLS_STEP_SHARE too.
  */
 int turns_plan(const struct turns_input *input, struct seqsync_call_group *ret);
 

@@ -60,6 +60,15 @@ int seqsync_turns_plan(struct seqsync_session *session, const struct seqsync_cal
                        struct seqsync_call_group *ret);
 
 /*
+ * Like seqsync_turns_plan(), but also chooses one size for all groups: the given one, or a power of
+ * two that divides it and is at least @least_size. With 0, the size stays as given.
+ */
+int seqsync_turns_plan_sizes(struct seqsync_session *session, const struct seqsync_call_cost *costs,
+                             const struct seqsync_call_rates *rates,
+                             const struct seqsync_turns *turns, uint32_t least_size,
+                             struct seqsync_call_group *ret);
+
+/*
  * Joins the samples that each rank's own data loader gave it into the one batch that
  * seqsync_step_begin() needs. *ret has the sequences, masks and rectangles of all ranks in rank
  * order; free it with seqsync_batch_free(). A rank without samples gives a sequence_count of 0.

@@ -28,7 +28,7 @@ static struct turns_input turns_of(const uint32_t *seconds, uint32_t count, uint
         nodes[rank] = 0;
         fits[rank] = seconds[rank] <= limit;
     }
-    return (struct turns_input){{costs, nodes, count, {RATE, RATE, RATE}}, size, fits, 0};
+    return (struct turns_input){{costs, nodes, count, {RATE, RATE, RATE}}, size, fits, 0, 0};
 }
 
 /* @expected has a T for each call with a turn, and a dot for the others. */
@@ -87,6 +87,45 @@ static void each_pass_over_sharded_weights_counts(void **state)
     expect(&input, ".T..");
     nodes[2] = nodes[3] = 1; /* 20 s on the link */
     expect(&input, "....");
+}
+
+static void the_fastest_size_that_fits_is_chosen(void **state)
+{
+    static const struct {
+        uint32_t limit;
+        uint32_t least_size;
+        uint32_t seconds[8];
+        const char *ranks; /* of each call */
+    } cases[] = {
+        {0, 2, {8, 8, 8, 8, 8, 8, 8, 8}, "22222222"}, /* two turns in place of eight */
+        {0, 1, {8, 8, 8, 8, 8, 8, 8, 8}, "22222222"},
+        {0, 3, {8, 8, 8, 8, 8, 8, 8, 8}, "44444444"},
+        {0, 5, {8, 8, 8, 8, 8, 8, 8, 8}, "88888888"},
+        {0, 99, {8, 8, 8, 8}, "4444"},
+        {0, 0, {8, 8, 8, 8}, "4444"},
+        {0, 2, {900, 900, 900, 900}, "4444"}, /* too little gain for twice the memory */
+        {9, 2, {8, 8, 8, 8}, "1111"},
+        {9, 2, {1, 80, 1, 1}, "1411"},
+        {9, 2, {9, 1, 1, 9}, "2112"},
+        {0, 2, {8, 8, 8, 8, 8, 8}, "222222"},
+        {0, 3, {8, 8, 8, 8, 8, 8}, "666666"},
+        {0, 2, {8, 8, 8}, "333"},
+    };
+    (void)state;
+
+    for (size_t i = 0; i < sizeof(cases) / sizeof(cases[0]); i++) {
+        const uint32_t count = (uint32_t)strlen(cases[i].ranks);
+        struct turns_input input = turns_of(cases[i].seconds, count, count, cases[i].limit);
+
+        input.least_size = cases[i].least_size;
+        assert_int_equal(turns_plan(&input, groups), 0);
+        for (uint32_t rank = 0; rank < count; rank++) {
+            const uint32_t size = (uint32_t)(cases[i].ranks[rank] - '0');
+
+            assert_int_equal(groups[rank].rank_count, size);
+            assert_int_equal(groups[rank].first_rank, rank - rank % size);
+        }
+    }
 }
 
 static uint32_t draw(uint64_t *seed, uint32_t below)
@@ -150,6 +189,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_call_gets_a_turn_if_it_does_not_fit_or_holds_the_others_up),
         cmocka_unit_test(each_pass_over_sharded_weights_counts),
+        cmocka_unit_test(the_fastest_size_that_fits_is_chosen),
         cmocka_unit_test(drawn_plans_fit_have_equal_turns_and_cost_no_time),
     };
 
