@@ -255,7 +255,7 @@ _SIGNATURES = {
     "session_add_layers": "i:ppip",
     "replica_sync": "i:pppi",
     "calls_plan": "i:pppp",
-    "turns_plan": "i:ppppp",
+    "turns_plan_sizes": "i:ppppip",
     "pause_poll": "i:pip",
     "step_begin": "i:ppp",
     "step_commit": "i:ppp",

@@ -18,8 +18,10 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import io
+import itertools
 import json
 import logging
+import math
 import os
 import threading
 from collections.abc import Callable
@@ -58,6 +60,17 @@ def usable_session() -> Session | None:
     return _run.session if _run and gate.is_open() else None
 
 
+def local_ranks() -> int:
+    """Returns the number of ranks on this node."""
+    return _run.nodes.count(_run.nodes[_run.session.rank]) if _run else 1
+
+
+def node_size() -> int:
+    """Returns the size of the largest equal blocks of ranks within nodes, or 0 before `start`."""
+    nodes = _run.nodes if _run else []
+    return math.gcd(*(len(list(block)) for _, block in itertools.groupby(nodes)))
+
+
 def _is_asked_to_pause(session: Session, is_paused: bool = False) -> bool:
     is_asked = ctypes.c_int32()
     session.call("pause_poll", session, is_paused, ctypes.byref(is_asked))
@@ -72,6 +85,7 @@ class _RunJob:
         session = Session("run", owner=owner, cp_size=size, before_register=_is_asked_to_pause)
         session.ledger.close()  # its waits are no part of a deadlock of the script
         self.session = session
+        self.nodes = self._gather_numbers(session.query("session_node", session))  # of each rank
         limit = _SERVICE_SECONDS if session.is_on_shared_daemon else _PRIVATE_SECONDS
         self._timeout = min(limit, session.step_timeout)
         self._stopped = threading.Event()

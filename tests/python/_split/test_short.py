@@ -145,7 +145,7 @@ def _with_an_old_daemon():
     original = Session.call
 
     def call(session, name, *arguments):
-        if name == "turns_plan" and dist.get_rank() == 1:
+        if name == "turns_plan_sizes" and dist.get_rank() == 1:
             raise seqsync.Error("VERSION: upgrade seqsyncd", "VERSION")
         original(session, name, *arguments)
 

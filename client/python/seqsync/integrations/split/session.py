@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import sys
 import weakref
 from collections.abc import Callable
 from typing import Any
 
 from seqsync import _option_variables
-from seqsync.errors import UnsupportedError, warn
+from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.integrations import group_size
 
 VARIABLE = "SEQSYNC_SPLIT"
+_USUAL_NODE_SIZE = 8
 _NO_MODEL = (
     "no module with a stack of layers has had a long call with gradients on all ranks. Call the "
     "model itself, and not its forward method or its single layers. A model without such a stack, "
@@ -29,7 +31,8 @@ class SplitRun:
     def __init__(self, value: str, on_use: Callable[[], None]) -> None:
         self._value = value
         self._on_use = on_use
-        self.may_split = value.strip() != "1"
+        self.may_split = value.strip() not in ("1", "auto:1")
+        self.is_auto = value.strip().lower().startswith("auto")
         self.has_started = False
         self.has_full_graphs = False
         self._reported: set[str] = set()
@@ -46,9 +49,35 @@ class SplitRun:
         return True
 
     def size(self) -> int:
-        """Returns the number of ranks in a group."""
+        """Returns the number of ranks in the largest group."""
         dist = _distributed()
-        return group_size(VARIABLE, self._value, dist.get_world_size() if dist else 1)
+        processes = dist.get_world_size() if dist else 1
+        if not self.is_auto:
+            return group_size(VARIABLE, self._value, processes)
+        most = self._most_ranks()
+        sizes = (size for size in range(min(most, processes), 1, -1) if processes % size == 0)
+        if (size := next(sizes, 0)) or ":" not in self._value or processes == 1:
+            return size or processes
+        raise Error(
+            f"{VARIABLE} is {self._value!r}, but no size from 2 to {most} divides the number of "
+            f"ranks, {processes}",
+            "CONFIG",
+        )
+
+    def _most_ranks(self) -> int:
+        """Returns the N of `auto:N`. Groups span nodes by default only if each has one rank."""
+        from seqsync import _run_job
+
+        match = re.fullmatch(r"auto(?::([1-9][0-9]*))?", self._value.strip())
+        if match is None:
+            raise Error(
+                f"{VARIABLE} is {self._value!r}; set it to auto, or add the most ranks that may "
+                "share a batch, as in auto:4",
+                "CONFIG",
+            )
+        if match[1]:
+            return int(match[1])
+        return size if (size := _run_job.node_size()) > 1 else _USUAL_NODE_SIZE
 
     def threshold(self) -> int | None:
         return _option_variables.threshold()
@@ -85,7 +114,8 @@ class SplitRun:
         self._is_explained = True
         threshold = self.threshold()
         limit = f", and runs batches of up to {threshold} tokens whole" if threshold else ""
-        text = f"splits {names} over groups of {size} ranks{limit}"
+        groups = f"up to {size} ranks if needed" if self.is_auto else f"groups of {size} ranks"
+        text = f"splits {names} over {groups}{limit}"
         if text not in self._splits:
             self._splits.add(text)
             self.report(text + _who_sums())
@@ -111,6 +141,8 @@ class SplitRun:
         if self._is_explained or self.is_off():
             return
         self._is_explained = True
+        if self.is_auto and self.size() == 1 and os.environ.get("WORLD_SIZE", "1") == "1":
+            return
         adapters = sys.modules.get("seqsync.torch._models.batch_loop.adapter")
         if not (adapters and adapters.process.has_loop):
             reason = self._why_whole or _NO_MODEL

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-import statistics
+from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -204,8 +204,12 @@ class AssumedTransformer(NamedTuple):
     @classmethod
     def like(cls, module: nn.Module) -> AssumedTransformer:
         shapes = [shape for shape, _ in shaped_weights(module)]
-        widths = [min(shape[:2]) for shape in shapes if len(shape) > 1 and shape.numel()]
-        return cls(sum(shape.numel() for shape in shapes), statistics.median_high(widths or [1]))
+        # A LoRA has most of the matrices, but few of the weights.
+        by_width = Counter({1: 0})
+        for shape in (x for x in shapes if len(x) > 1 and x.numel()):
+            by_width[min(shape[:2])] += shape.numel()
+        ((width, _),) = by_width.most_common(1)
+        return cls(sum(shape.numel() for shape in shapes), width)
 
     def counts(self, inputs: Inputs) -> Counts:
         size = next(iter(inputs.sizes.values()))  # models take their tokens first

@@ -39,7 +39,7 @@ from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
 from seqsync.torch._sharded.reporting.activations import Measurement
 from seqsync.torch._sharded.reporting.flops import imbalance
-from seqsync.torch._sharded.reporting.footprint import Footprint, LossMemory, Totals
+from seqsync.torch._sharded.reporting.footprint import Footprint, Totals
 from seqsync.torch._sharded.reporting.observer import RULE_REMEDY
 from seqsync.torch._sharded.tensor import Sharded, entries
 
@@ -63,6 +63,7 @@ class StepRecord:
     def __init__(self, on_end: weakref.WeakMethod[Callable[[], None]] | None = None) -> None:
         self.has_warned = False
         self.has_split_training = False  # in any step
+        self.must_measure = False  # the running call, whatever its step
         self._batches = Batches()
         self._on_end = on_end  # weak, since the graph of a call refers to its record
         self._ranks = 1
@@ -179,7 +180,9 @@ class StepRecord:
         """Returns a measurement for the activations of a call, if this step is measured."""
         self._of_latest_turn = None
         self._has_turns |= running.turn is not None
-        if not self._is_measured_step or not torch.is_grad_enabled() or compat.in_backward():
+        if not torch.is_grad_enabled():
+            return Measurement(module) if self.must_measure else None
+        if not (self._is_measured_step or self.must_measure) or compat.in_backward():
             return None
         if self._measured_step != self._step:
             self._measured_step = self._step
@@ -231,6 +234,8 @@ class StepRecord:
             else:
                 plain.append(x)
         footprint = measurement.finish(plain)
+        if not torch.is_grad_enabled():
+            return footprint
         if footprint is None:
             self._give_up("hooks on saved tensors, such as those of save_on_cpu, hide them")
         elif self._activations:
@@ -358,7 +363,7 @@ class RecordedCall(SplitCall):
 
     def __init__(self, context: Context, record: StepRecord) -> None:
         super().__init__(context)
-        self.losses: Sequence[LossMemory] = ()  # of its deferred logits, if it was measured
+        self.footprint: Footprint | None = None  # if it was measured
         self._record = record
         self._may_train = torch.is_grad_enabled()
 
@@ -369,6 +374,7 @@ class RecordedCall(SplitCall):
     def enter_backward(self) -> None:
         super().enter_backward()
         if compat.in_backward():
-            for loss in () if self.deferred_head else self.losses:  # each rank has computed a shard
+            losses = self.footprint.losses if self.footprint else ()
+            for loss in () if self.deferred_head else losses:  # each rank has computed a shard
                 loss.computed = max(loss.computed, loss.elements / self.group.size)
             self._record.end()

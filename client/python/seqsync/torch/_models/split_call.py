@@ -81,8 +81,7 @@ def run(
         measurement.deferred_head = call.deferred_head
         if in_block and compat.in_checkpoint():  # which keeps the inputs
             _keep_inputs(measurement, tensors)
-        if footprint := record.add_activations(measurement, tensors_of(result).values()):
-            call.losses = footprint.losses
+        call.footprint = record.add_activations(measurement, tensors_of(result).values())
     if not in_block or has_long_input(batch.inputs):  # a block also splits a timestep's embedding
         _warn_if_barely_split(adapter, call, tensors, trains)
     return result

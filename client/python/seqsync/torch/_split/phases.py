@@ -111,6 +111,8 @@ class CallState:
         self.is_obstacle_lasting = False  # it may show in any turn, so no later call tries turns
         self.runs_collectives = True  # of the model, in the running pass; or else they stop it
         self.offer: OfferTerms | None = None
+        self.was_too_large = False  # it has run whole, and out of memory
+        self.has_result = False  # it has run whole, and only serves the turns of those that were
         # While the call can still begin again, this undoes what its turns have done to the job.
         self.rewind: Callable[[], None] | None = None
         self.hold: Hold | None = None  # it keeps the daemons from stopping during the turns

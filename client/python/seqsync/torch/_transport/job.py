@@ -286,17 +286,20 @@ class Job:
         group_size: int,
         fits_whole: Sequence[bool],
         weight_bytes: int,
+        least_size: int,
     ) -> list[CallGroup]:
         """Likewise, with the fields of `_c.Turns`."""
         turns = _c.Turns(weight_bytes, bytes(fits_whole), group_size)
         speeds = _c.CallRates(*map(int, rates))
-        return self._plan("turns_plan", costs, ctypes.byref(speeds), ctypes.byref(turns))
+        return self._plan(
+            "turns_plan_sizes", costs, ctypes.byref(speeds), ctypes.byref(turns), least_size
+        )
 
-    def plans_turns(self) -> bool:
+    def plans_turns(self, least_size: int = 0) -> bool:
         """Returns False if the daemon is too old for that."""
         size = self.session.world_size
         try:
-            self.plan_turns([()] * size, (1, 1, 1), size, [False] * size, 0)
+            self.plan_turns([()] * size, (1, 1, 1), size, [False] * size, 0, least_size)
         except Error as error:
             if error.code != "VERSION":
                 raise

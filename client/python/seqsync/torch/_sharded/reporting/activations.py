@@ -179,6 +179,7 @@ class Measurement:
                 self.keep(x, span)
         footprint = Footprint(self._totals(further), layer=self._layer)
         footprint.kept_attention = kept.extra_bytes() - self._attention_before
+        footprint.largest_tensor = max((self._values[x].nbytes for x in self._created), default=0)
         footprint.counted = {*self._kept, *filter(None, self._weights)}
         footprint.losses = [x for shape, x in self._losses.items() if shape == self.deferred_head]
         for storage, nbytes in self._created.items():

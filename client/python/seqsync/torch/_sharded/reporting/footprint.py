@@ -77,6 +77,7 @@ class Footprint:
     layer: Totals = dataclasses.field(default_factory=Totals)  # the largest that is recomputed
     losses: list[LossMemory] = dataclasses.field(default_factory=list)
     kept_attention: float = 0  # in addition, for `keep_attention=True`
+    largest_tensor: float = 0  # that a call creates, as one process would have it
     counted: set[StorageWeakRef] = dataclasses.field(default_factory=set)
     step: int = 0
 

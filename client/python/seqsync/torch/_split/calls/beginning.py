@@ -50,12 +50,16 @@ class _Summary(NamedTuple):
     has_mixed_gradients: int
     fits_whole: int
     defers_logits: int
+    may_fail: int
+    least_ranks: int
+    has_result: int
     cost: Cost
 
     @classmethod
     def of(cls, row: Sequence[int]) -> _Summary:
-        size, kind, waits, needs_own, skips, is_mixed, fits_whole, defers, *cost = row
-        return cls(size, kind, waits, needs_own, skips, is_mixed, fits_whole, defers, Cost(*cost))
+        start_of_cost = len(row) - len(Cost())
+        values: list[Any] = [*row[:start_of_cost], Cost(*row[start_of_cost:])]
+        return cls(*values)
 
 
 def begin(
@@ -159,11 +163,11 @@ def _agree(
     autocast = torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type)
     limits = None if step and step.generates else model.short_calls.limits(module, has_gradients)
     fit, cost = Fit(math.inf, False), Cost()
-    if limits:
+    if limits and not state.was_too_large:
         samples = samples_in(inputs)
         model.short_calls.input_sizes = sizes_of(inputs, len(arguments.data))
         fit = fitting.fit(model, module, model.short_calls.input_sizes, samples, bool(step))
-        cost = cost_of_turn(limits.transformer, fit.tokens, samples, size)
+        cost = cost_of_turn(limits.transformer, fit.tokens, samples, size, runtime.group.size)
 
     rows = model.meetings.meet(
         Meeting.CALL,
@@ -175,6 +179,9 @@ def _agree(
         model.weights.local_gradients.are_mixed,
         fit.fits_whole,
         fit.defers_logits,
+        fit.may_fail,
+        _least_ranks(state, model, fit),
+        state.has_result,
         *cost,
     )
     signals.postpone()  # all ranks of the meeting are here at the same time
@@ -185,17 +192,13 @@ def _agree(
         return None
     retry, model.failures.retry = model.failures.retry, None
     plan = retry.plan if retry else _plan(model, module, summaries)
+    for smaller in model.smaller_groups.values():
+        smaller.prepare()
     if not plan.owners:
         runtime.jobs.commit()  # the step of a call without a backward pass would time out
         return plan
 
-    state.rewind = model.failures.rewinder() if model.failures.can_restart() else None
-    earlier = model.changing.get(module), model.large_caches[module]
-    fsdp1_call = model.reducer.fsdp1_call()
-    hooks = weight_hooks.on_gradients(module) if model.reducer.communicates else []
-    saved = request.Request(
-        runtime, module, method, inputs, arguments, *earlier, state.offer, fsdp1_call, hooks
-    )
+    saved = _saved_call(state, model, module, method, inputs, arguments, len(plan.sizes))
     _check_weights(model, saved, any(x.has_skipped_weights for x in summaries))
     if not retry:  # The other groups have made this check with the first attempt, and have gone on.
         _check_threads(model, saved)
@@ -203,6 +206,34 @@ def _agree(
     saved.limits = limits
     saved.position = fitting.position_of_call(model)
     return _in_turns(state, model, saved, plan, summaries, retry)
+
+
+def _saved_call(
+    state: CallState,
+    model: WatchedModel,
+    module: nn.Module,
+    method: request.Method,
+    inputs: Inputs,
+    arguments: Packed,
+    size: int,
+) -> request.Request:
+    """Saves this rank's call for turns on a group of `size` ranks. Collective."""
+    runtime = model.runtime_for(size)
+    state.rewind = model.failures.rewinder() if model.failures.can_restart() else None
+    earlier = model.changing.get(module), model.large_caches[module, size]
+    fsdp1_call = model.reducer.fsdp1_call()
+    hooks = weight_hooks.on_gradients(module) if model.reducer.communicates else []
+    return request.Request(
+        runtime, module, method, inputs, arguments, *earlier, state.offer, fsdp1_call, hooks
+    )
+
+
+def _least_ranks(state: CallState, model: WatchedModel, fit: Fit) -> int:
+    """Returns the smallest group that this rank allows for the turns."""
+    largest = model.runtime.group.size
+    if not model.run.is_auto or state.offer or largest == 2 or model.runtime.has_new_weights():
+        return largest
+    return min(max(fit.least_ranks or largest, model.least_group_size), largest)
 
 
 def _needs_of_backward(
@@ -240,7 +271,8 @@ def _check_weights(model: WatchedModel, saved: request.Request, are_some_skipped
 
 def _check_threads(model: WatchedModel, saved: request.Request) -> None:
     """Raises if another thread would find other ranks' entries in a container. Collective."""
-    if saved.shares_containers or (model.communicates and model.has_several_groups):
+    meets_other_groups = model.communicates and model.has_several_groups
+    if saved.shares_containers or meets_other_groups or saved.runtime is not model.runtime:
         path = saved.state.large.conflict()
         if any(flag for flag, *_ in model.meetings.meet(Meeting.CALL, 0, path is not None)):
             name = shown(path) if path else "a container on another rank"
@@ -256,7 +288,7 @@ def _in_turns(
     retry: Retry | None,
 ) -> CallInTurns:
     """Chooses between a relay and a replay, and returns the call that is ready to run."""
-    saved.runs_whole = model.runtime.group.rank in plan.whole
+    saved.runs_whole = saved.runtime.group.rank in plan.whole
     for p in saved.trainable():
         model.weights.add(p)
     is_relayed = saved.has_gradients and not retry and not any(x.expects_wait for x in summaries)
@@ -285,26 +317,45 @@ def _are_worth_turns(model: WatchedModel, summaries: Sequence[_Summary]) -> bool
     return True
 
 
-def _plan(model: WatchedModel, module: nn.Module, summaries: Sequence[_Summary]) -> TurnPlan:
-    """Asks the daemon which calls get a turn, and orders those of this rank's group."""
+def _ranks_of_calls(
+    model: WatchedModel, module: nn.Module, summaries: Sequence[_Summary]
+) -> list[int]:
+    """Asks the daemon on how many ranks each call is to run."""
+    largest = model.runtime.group.size
+    if any(x.has_result for x in summaries):
+        return [0 if x.has_result else largest for x in summaries]
+    planner = model.short_calls.planner()
     costs = [x.cost for x in summaries]
     fits_whole = [bool(x.fits_whole) for x in summaries]
-    # A module's first turns may show an obstacle. Experts would count the tokens of a rank that
-    # only goes along. So either all these calls get a turn, or none.
-    if module not in model.changing or (model.gathers and experts.layers_of(module)):
-        fits_whole = [all(fits_whole)] * len(summaries)
-        costs = [Cost()] * len(summaries) if all(fits_whole) else costs
-    have_turn = model.meetings.own_group(model.short_calls.planner().plan(costs, fits_whole))
-    in_group = model.meetings.own_group(summaries)
+    # Experts would count the tokens of a rank that only goes along.
+    if model.gathers and experts.layers_of(module):
+        return planner.plan([Cost()] * len(costs), [all(fits_whole)] * len(costs))
+    least = max(x.least_ranks for x in summaries)
+    ranks = planner.plan(costs, fits_whole, least if least < largest else 0)
+    if max(ranks) == 1:
+        return ranks
+    if module not in model.changing:  # Its first turns may show an obstacle, so all get one.
+        return planner.plan(costs, [False] * len(costs))
+    if any(x.may_fail for x in summaries):  # Beside turns, a whole call gets no second attempt.
+        return planner.plan(costs, [bool(x.fits_whole and not x.may_fail) for x in summaries])
+    return ranks
+
+
+def _plan(model: WatchedModel, module: nn.Module, summaries: Sequence[_Summary]) -> TurnPlan:
+    """Orders the calls of this rank's group."""
+    of_all = _ranks_of_calls(model, module, summaries)
+    size = max(of_all) if max(of_all) > 1 else model.runtime.group.size
+    ranks = model.meetings.own_group(of_all, size)
+    in_group = model.meetings.own_group(summaries, size)
     # The longest comes first: it runs while there are no gradients yet, and is never replayed.
     lengths = [(x.cost.flops, x.size) for x in in_group]
-    order = sorted(range(len(lengths)), key=lengths.__getitem__, reverse=True)
-    owners = [rank for rank in order if have_turn[rank]]
-    whole = [rank for rank in order if not have_turn[rank]]
-    rank = model.runtime.group.rank
+    order = sorted(range(size), key=lengths.__getitem__, reverse=True)
+    owners = [rank for rank in order if ranks[rank] > 1]
+    whole = [rank for rank in order if ranks[rank] == 1]
+    rank = model.runtime.group.rank % size
+    heads: Sequence[nn.Linear] = ()
     # A rank that has had its turn may have to go along, with the shortest call.
     if whole and in_group[rank if rank in whole else whole[-1]].defers_logits:
         heads = model.short_calls.limits(module, torch.is_grad_enabled()).heads_in(module)
         heads = heads or model.short_calls.limits(module, True).heads_in(module)
-        return TurnPlan(owners, whole, heads, lengths)
-    return TurnPlan(owners, whole, (), lengths)
+    return TurnPlan(owners, whole, heads, lengths, any(x.may_fail for x in summaries))

@@ -1,19 +1,31 @@
-"""Decides whether this rank's call may run whole, from what earlier turns have shown."""
+"""Decides whether this rank's call may run whole, and otherwise on how few ranks it fits.
+
+Under SEQSYNC_SPLIT=N, a call fits if it needs no more memory than a turn has needed. With `auto`,
+it also fits if it leaves a margin in the memory that is free.
+"""
 
 from __future__ import annotations
 
+import bisect
 import math
 
 import torch
 from torch import nn
 
+from seqsync.torch._models.report import format_size
 from seqsync.torch._split import phases
+from seqsync.torch._split.memory import holders
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
+from seqsync.torch._split.reporting.training import training
+from seqsync.torch._split.short import room
 from seqsync.torch._split.short.limits import Fit, Limits
 from seqsync.torch._split.short.tokens import PROMPT_TOKENS, Sizes
 
 _NEGLIGIBLE = 0.1  # of the activations that a rank holds in a turn of another model
+_USABLE = 0.7  # of the free memory. The rest is for the allocator's gaps and for wrong predictions.
+_HARMLESS = 1 / 16  # of the free memory. No prediction is so wrong that such a call would fail.
+_COMMUNICATOR_BYTES = 2 << 30  # that NCCL may take for a further size of groups
 
 
 def position_of_call(model: WatchedModel) -> int:
@@ -28,31 +40,138 @@ def _awaiting_turns(model: WatchedModel) -> int:
 def fit(
     model: WatchedModel, module: nn.Module, sizes: Sizes, samples: int, is_in_trainer: bool
 ) -> Fit:
-    """Predicts the tokens of a call, and decides whether it fits whole."""
+    """Predicts the tokens of a call, and decides where it fits."""
     has_gradients = torch.is_grad_enabled()
     if model.adapter and model.adapter.awaits_verification:
         return Fit(math.inf, False)
     limits = model.short_calls.limits(module, has_gradients)
-    training = model.short_calls.limits(module, True)
-    tokens = (limits if limits.has_turns else training).predict(sizes)
+    known = limits if limits.has_turns else model.short_calls.limits(module, True)
+    tokens = known.predict(sizes)
     # FSDP2 and ZeRO cannot begin the passes of an earlier call in the midst of a plain one.
     if has_gradients and model.communicates and _awaiting_turns(model):
         return Fit(tokens, False)
     if has_gradients and model.has_several_groups and model.runtime.has_new_weights():
         return Fit(tokens, False)
-    if (threshold := model.run.threshold()) is not None:
-        return Fit(tokens, tokens <= threshold)
-    is_validation = not (has_gradients or is_in_trainer)
+
+    found = _by_earlier_turns(model, module, sizes, samples, tokens, is_in_trainer)
+    if not has_gradients and not found.fits_whole:
+        found = _without_gradients(model, module, sizes, samples, tokens)
+    elif has_gradients and model.run.is_auto and limits.can_predict(sizes, tokens):
+        by_memory = _by_free_memory(model, module, limits, samples, tokens)
+        found = by_memory if by_memory.fits_whole else found
+        found = found._replace(least_ranks=by_memory.least_ranks)
+    threshold = model.run.threshold()
+    if threshold is None:
+        return found
+    least_ranks = math.ceil(tokens / threshold) if threshold and math.isfinite(tokens) else 0
+    return Fit(tokens, tokens <= threshold, least_ranks=least_ranks)
+
+
+def _by_earlier_turns(
+    model: WatchedModel,
+    module: nn.Module,
+    sizes: Sizes,
+    samples: int,
+    tokens: float,
+    is_in_trainer: bool,
+) -> Fit:
+    """Decides by the tokens alone."""
+    limits = model.short_calls.limits(module, torch.is_grad_enabled())
+    is_validation = not (torch.is_grad_enabled() or is_in_trainer)
     if is_validation and tokens <= PROMPT_TOKENS:
         return Fit(tokens, True)
     if tokens <= PROMPT_TOKENS * samples and _is_negligible(module, limits, tokens):
         return Fit(tokens, True)
     position = position_of_call(model)
     if is_validation:  # which needs no more memory than a training call of its length
-        found = training.fit(sizes, samples, position, _can_defer(model, module, training))
+        trained = model.short_calls.limits(module, True)
+        found = trained.fit(sizes, samples, position, _can_defer(model, module, trained))
         if found.fits_whole:
             return found
     return limits.fit(sizes, samples, position, _can_defer(model, module, limits))
+
+
+def _without_gradients(
+    model: WatchedModel, module: nn.Module, sizes: Sizes, samples: int, tokens: float
+) -> Fit:
+    """Predicts from a turn of the module, or from one of the model that it is a part of."""
+    kinds = (module, False), (module, True), (model.module, True)
+    measured = (model.short_calls.limits(*kind) for kind in kinds)
+    limits = next((x for x in measured if x.demand), None)
+    if limits is None or not limits.can_predict(sizes, tokens):
+        return Fit(tokens, False)
+    device = model.runtime.device
+    is_on_gpu = device.type == "cuda"
+    free = room.free_bytes(device) if is_on_gpu or model.run.is_auto else math.inf
+    allowed = _USABLE * free if model.run.is_auto else min(_USABLE * free, _below_training_peak())
+    needed, defers = _bytes_of_whole(model, module, limits, samples, tokens, allowed)
+    may_fail = is_on_gpu and needed > _HARMLESS * free and model.failures.can_restart()
+    return Fit(tokens, needed <= allowed, defers, may_fail)
+
+
+def _below_training_peak() -> float:
+    """Returns the bytes that a call may take now, and still stay below the peak of training."""
+    models = watched.models()
+    turns = [
+        x.demand.footprint for m in models for x in m.short_calls.training_limits() if x.demand
+    ]
+    if any(map(position_of_call, models)):  # A teacher runs beside the saved activations.
+        return max((x.layer.kept for x in turns), default=0)
+    return max((x.peak().kept for x in turns), default=0)
+
+
+def _by_free_memory(
+    model: WatchedModel, module: nn.Module, limits: Limits, samples: int, tokens: float
+) -> Fit:
+    """Decides for a call with gradients under `auto`."""
+    device = model.runtime.device
+    models = watched.models()
+    free = room.free_bytes(device) - holders.missing_gradients(device)
+    # The later calls before the same backward pass need their part of it.
+    calls_left = model.short_calls.calls_in_backward - sum(map(position_of_call, models))
+    allowed = _USABLE * free / max(calls_left, 1)
+    if training.steps and not limits.is_reported:  # The optimizer's state exists by now.
+        _report_limit(model, module, limits, samples, allowed)
+
+    def fits_on(ranks: int) -> bool:
+        is_new = device.type == "cuda" and ranks not in model.smaller_groups
+        return (
+            limits.bytes_of_turn(tokens, samples, ranks) + is_new * _COMMUNICATOR_BYTES <= allowed
+        )
+
+    least_ranks = next(filter(fits_on, range(2, model.runtime.group.size)), 0)
+    needed, defers = _bytes_of_whole(model, module, limits, samples, tokens, allowed)
+    return Fit(tokens, needed <= allowed, defers, least_ranks=least_ranks)
+
+
+def _bytes_of_whole(
+    model: WatchedModel,
+    module: nn.Module,
+    limits: Limits,
+    samples: int,
+    tokens: float,
+    allowed: float,
+) -> tuple[float, bool]:
+    """Returns the bytes of a whole call, and whether it defers its logits, which costs time."""
+    needed = limits.bytes_of_whole(tokens, samples, False)
+    if needed <= allowed or not _can_defer(model, module, limits):
+        return needed, False
+    return limits.bytes_of_whole(tokens, samples, True), True
+
+
+def _report_limit(
+    model: WatchedModel, module: nn.Module, limits: Limits, samples: int, allowed: float
+) -> None:
+    """Logs the most tokens that fit whole, so that the user can pin them."""
+    limits.is_reported = True
+    defers = _can_defer(model, module, limits)
+    counts = range(1, 1 << 40)
+    most = bisect.bisect(counts, allowed, key=lambda x: limits.bytes_of_whole(x, samples, defers))
+    if model.run.threshold() is None and module not in model.layers:
+        model.run.report(
+            f"finds that a batch of {type(module).__name__} fits one rank with up to {most} tokens, "
+            f"in {format_size(int(max(allowed, 0)))}; SEQSYNC_SPLIT_ABOVE={most} would pin that"
+        )
 
 
 def _can_defer(model: WatchedModel, module: nn.Module, limits: Limits) -> bool:

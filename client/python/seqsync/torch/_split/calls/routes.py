@@ -8,8 +8,10 @@ See Note [Which calls take turns] in rule.py.
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import zlib
+from collections.abc import Sequence
 
 import torch
 from torch import nn
@@ -35,6 +37,7 @@ from seqsync.torch._split.model.watched import MARK, WatchedModel
 from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import CallState, OfferTerms, Phase
 from seqsync.torch._split.short import head, tokens
+from seqsync.torch._split.short.limits import Fit
 from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.state.large.lending import LargeCache
 from seqsync.torch._split.state.reach import Reach
@@ -214,7 +217,7 @@ class _Route:
     def _offer(self) -> Wrapping:
         model = self._model
         holding.release("another call")
-        needs_turns = self._step is not None or self._has_gradients or not self._fits_whole()
+        needs_turns = self._step is not None or self._has_gradients or not self._surely_fits()
         if self._step:
             seconds = max(compat.group_timeouts(), default=offers.LONG_WAIT_SECONDS)
             result = model.meetings.offer(self._module, needs_turns, seconds)
@@ -242,18 +245,23 @@ class _Route:
         is_first = not self._model.run.has_started
         return self._module.training and (is_first or self._model.adapter is not None)
 
-    def _fits_whole(self) -> bool:
+    def _surely_fits(self) -> bool:
+        fit = self._fit()
+        return fit.fits_whole and not fit.may_fail
+
+    def _fit(self) -> Fit:
         sizes = tokens.sizes_of(self._inputs, 0)
         samples = tokens.samples_in(self._inputs)
-        return fitting.fit(self._model, self._module, sizes, samples, False).fits_whole
+        return fitting.fit(self._model, self._module, sizes, samples, False)
 
-    def _run_whole_if_it_fits(self) -> Wrapping:
-        """Runs the call whole. If memory runs out, it is offered again to the late ranks."""
+    def _run_whole_if_it_fits(self, heads: Sequence[nn.Linear] = ()) -> Wrapping:
+        """Runs the call whole. If memory runs out, it is offered again to the other ranks."""
         restore_streams = streams.snapshot(device_of(self._module, ()))
         saved = SavedState(Reach(self._module, self._inputs.values()), set(), LargeCache())
         writes = saved.unsaved_writes(self._inputs)
         try:
-            return (yield from self._run_whole())
+            with head.deferring(heads):
+                return (yield from self._run_whole())
         except torch.cuda.OutOfMemoryError as error:
             if writes is None or saved.unsaved_writes(self._inputs) != writes:
                 raise
@@ -262,8 +270,19 @@ class _Route:
                 raise
         saved.restore()
         restore_streams()
+        self._state.was_too_large = True
         self._state.move_to(Phase.NEW)
         return (yield from self._run_accepted())
+
+    def _serve_failed_calls(self) -> None:
+        """Follows a whole call, and gives a turn to each rank that has run out of memory in it."""
+        if self._state.was_too_large:
+            return
+        if self._model.meetings.offer(self._module, False, offers.LONG_WAIT_SECONDS).needs_turns:
+            self._state.has_result = True
+            self._state.move_to(Phase.NEW)
+            with contextlib.suppress(ObstacleError, failures.OtherBatchFailed):
+                self._take_turns()
 
     def _run_accepted(self) -> Wrapping:
         model = self._model
@@ -312,6 +331,10 @@ class _Route:
             if results:
                 return results.pop()
             self._whole = note.short_call(self._name)
+            if plan.may_fail:
+                result = yield from self._run_whole_if_it_fits(plan.heads)
+                self._serve_failed_calls()
+                return result
             with head.deferring(plan.heads):
                 result = yield from self._run_whole()
             model.short_calls.awaiting.add(result)
@@ -422,7 +445,7 @@ class _Route:
     def _warn_if_long(self, reason: str) -> None:
         self._note_whole(reason)
         is_needed = self._step is not None or self._seems_to_train()
-        if is_needed or (tokens.are_many(self._inputs) and not self._fits_whole()):
+        if is_needed or (tokens.are_many(self._inputs) and not self._fit().fits_whole):
             self._warn(reason)
 
     def _warn(self, reason: str) -> None:

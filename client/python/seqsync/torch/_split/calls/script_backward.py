@@ -112,6 +112,7 @@ def _run_for_script(
     models = _models_of_pass(calls, nodes, leaves)
     for model in {call.model for call in calls}:
         owner.count_graph(model, nodes, leaves.values())
+        model.short_calls.calls_in_backward = max(model.short_calls.calls_in_backward, len(calls))
     del nodes
     due = [x for x in models if x.reducer.is_due]
     wish = Wish(kwargs["accumulate_grad"], None, creates_graph, retains_graph, set(), {})
@@ -251,7 +252,8 @@ def _prepare(
             holding.release("a weight of the model in the loss")
         model.reducer.begin(outside)
         # Each group decides for itself when it averages, and all must do so in one order.
-        if isinstance(model.reducer, DdpReducer) and model.has_several_groups:
+        has_groups = model.has_several_groups or any(x.is_in_smaller_group for x in calls)
+        if isinstance(model.reducer, DdpReducer) and has_groups:
             model.reducer.may_overlap &= len(due) == 1 and not model.reducer.finds_unused
 
 

@@ -43,6 +43,13 @@ def count(device: torch.device) -> Counter[str]:
     return +sizes
 
 
+def missing_gradients(device: torch.device) -> int:
+    """Returns the bytes of the gradients that the next backward pass may create on `device`."""
+    trained = (x for x in watched.models() if x.has_trained or not x.is_found)
+    leaves = (p for model in trained for p in model.weights.leaves() if p.requires_grad)
+    return sum(_local(p).nbytes for p in leaves if p.device == device and _grad_of(p) is None)
+
+
 def weights() -> list[Tensor]:
     return [p for module in _all_modules() for p in module.parameters()]
 
@@ -60,9 +67,13 @@ def _holders() -> Iterator[tuple[str, Iterable[object]]]:
         stepped = [p for group in optimizer.param_groups for p in group["params"]]
         yield "optimizer state", (*stepped, *compat.tree_leaves(list(optimizer.state.values())))
         leaves += stepped
-    # `p.grad` would count as a use of the gradients by the script (state/weight_access.py).
+    yield "gradients", [_grad_of(p) for p in leaves if p.is_leaf]
+
+
+def _grad_of(weight: Tensor) -> object:
+    """`weight.grad` would count as a use by the script (state/weight_access.py)."""
     grad: Any = Tensor.grad
-    yield "gradients", [grad.__get__(p) for p in leaves if p.is_leaf]
+    return grad.__get__(weight)
 
 
 @torch.no_grad()

@@ -125,9 +125,12 @@ def _of_turn(error: BaseException) -> Situation | None:
 
 def _split_call(error: BaseException, model: WatchedModel, batch: str) -> Situation:
     name = type(model.module).__name__
-    text = f"has split the call of {name} over {model.run.size()} ranks{batch}"
-    shortage = Shortage.of(str(error))
     call = model.adapter.latest if model.adapter else None
+    size = call.group.size if call else model.run.size()
+    text = f"has split the call of {name} over {size} ranks{batch}"
+    if size < model.run.size():
+        return Situation(text, f"Set SEQSYNC_SPLIT={model.run.size()}, which has the lowest peak.")
+    shortage = Shortage.of(str(error))
     if shortage and call and call.gathers:
         (((operator, source), nbytes),) = call.gathers.most_common(1)
         if nbytes >= _LARGE_SHARE * shortage.needed and not operator.startswith("the output"):

@@ -33,6 +33,7 @@ def count_graph(model: WatchedModel, nodes: Iterable[Node], leaves: Iterable[Ten
     # Autocast and FSDP make copies of weights, which may be saved transposed.
     weights = {tuple(sorted(x.shape)) for x in (*leaves, *holders.weights())}
     saved = (x for node in nodes for x in compat.saved_by(node) or ())
+    before = footprint.other.kept
     for x, nbytes in _uncounted(footprint, saved):
         if tuple(sorted(x.shape)) in weights:
             continue
@@ -40,6 +41,11 @@ def count_graph(model: WatchedModel, nodes: Iterable[Node], leaves: Iterable[Ten
             loss.computed += nbytes / x.itemsize
         else:
             footprint.other.count(nbytes, nbytes, _SCRIPT)
+    if model.short_calls.own_turn:
+        limits, tokens = model.short_calls.own_turn
+        if demand := limits.demand:
+            demand.script = (footprint.other.kept - before) * demand.tokens / tokens
+            demand.has_whole_logits |= any(x.computed for x in footprint.losses)
 
 
 def _uncounted(footprint: Footprint, tensors: Iterable[Tensor]) -> Iterator[tuple[Tensor, int]]:

@@ -56,6 +56,8 @@ class Failures:
     def abort(self, error: BaseException, may_restart: bool = False) -> None:
         """Ends the jobs of all ranks that would otherwise wait for this one."""
         jobs = self._model.runtime.jobs
+        for smaller in self._model.smaller_groups.values():
+            smaller.runtime.jobs.abort(error)
         jobs.abort(error)
         if jobs.world and self._model.is_in_step and not may_restart:
             jobs.world.abort(error)
@@ -127,7 +129,7 @@ def restart(state: CallState, error: Exception) -> ObstacleError | None:
 
 
 class OtherBatchFailed(Exception):  # noqa: N818
-    """Says that only other ranks' batches have run out of memory, so this call begins again."""
+    """Says that only other ranks' batches or a smaller group have failed, so it begins again."""
 
 
 class Retry:

@@ -19,7 +19,7 @@ from seqsync.torch._split.waiting import offers
 
 T = TypeVar("T")
 
-_MEETING_VALUES = 13  # all meetings have as many, so that ranks at different ones can tell
+_MEETING_VALUES = 16  # all meetings have as many, so that ranks at different ones can tell
 _ABSENCES = "TIMEOUT", "WORKER_LOST", "INVALID"
 
 
@@ -147,10 +147,9 @@ class Meetings:
         self._calls += 1
         return self._calls
 
-    def own_group(self, rows: Sequence[T]) -> Sequence[T]:
-        """Returns the `rows` of a meeting that the ranks of this rank's group have sent."""
-        size = self._model.runtime.group.size
-        first = self._model.runtime.everyone.rank // size * size if self._model.is_in_step else 0
+    def own_group(self, rows: Sequence[T], size: int) -> Sequence[T]:
+        """Returns the `rows` of a meeting that this rank's group of `size` ranks has sent."""
+        first = self._model.runtime.everyone.rank % len(rows) // size * size
         return rows[first : first + size]
 
     def explained(self, error: Error) -> Error:

@@ -17,6 +17,8 @@ class ShortCalls:
     def __init__(self, model: WrappedModel) -> None:
         self._model = model
         self.input_sizes: Sizes = {}  # of the latest call for which the ranks have met
+        self.calls_in_backward = 1  # the most, of any models, in a backward pass through this one
+        self.own_turn: tuple[Limits, float] | None = None  # the latest that trains, and its tokens
         self.awaiting = AwaitingCalls()  # that have run whole
         self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients
         self._planners: dict[bool, Planner] = {}  # by `is_in_step`
@@ -28,7 +30,7 @@ class ShortCalls:
             self._limits[key] = Limits(module)
         return self._limits[key]
 
-    def training_limits(self, without: nn.Module) -> list[Limits]:
+    def training_limits(self, without: nn.Module | None = None) -> list[Limits]:
         """Returns the limits of the calls with gradients, for all modules other than one."""
         found = self._limits.items()
         return [x for (module, trains), x in found if trains and module is not without]

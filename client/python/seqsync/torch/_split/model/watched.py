@@ -69,7 +69,8 @@ class WatchedModel(WrappedModel):
         self.has_tensor_hooks = False  # as a split call has shown
         self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
         self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`
-        self.large_caches: dict[nn.Module, LargeCache] = defaultdict(LargeCache)
+        # By the called module and the size of the group
+        self.large_caches: dict[tuple[nn.Module, int], LargeCache] = defaultdict(LargeCache)
         self._is_overruled = False
         _models[next(_serial_numbers)] = self
 
@@ -142,12 +143,14 @@ class WatchedModel(WrappedModel):
         assert self.adapter
         self.planned_calls += 1
         self.has_trained |= torch.is_grad_enabled() and is_trainable(module)
-        self.adapter.record.add_batches(len(plan.owners), len(plan.whole))
+        groups = self.runtime.group.size // len(plan.sizes)
+        self.adapter.record.add_batches(groups * len(plan.owners), groups * len(plan.whole))
         if torch.is_grad_enabled():
             tokens = self.short_calls.limits(module, True).known_tokens(
                 self.short_calls.input_sizes
             )
-            training.add_batch(module, tokens, self.runtime.group.rank in plan.owners)
+            rank = self.runtime.group.rank % len(plan.sizes)
+            training.add_batch(module, tokens, rank in plan.owners)
         name = "single layers" if module in self.layers else type(module).__name__
         self.run.note_split(name, self.runtime.group.size)
 

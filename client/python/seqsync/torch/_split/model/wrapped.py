@@ -14,16 +14,18 @@ from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._models.batch_loop.adapter import TurnAdapter
 from seqsync.torch._models.module_tree import is_trainable
 from seqsync.torch._split.backward.reducers import Reducer
+from seqsync.torch._split.model.smaller_groups import SmallerGroup
 
 
 class VariableState(Protocol):
     """Gives a model the settings of SEQSYNC_SPLIT, and takes its reports."""
 
+    is_auto: bool  # the free memory decides which calls take turns, and on how many ranks
     has_started: bool  # some model has begun to take turns
     has_full_graphs: bool  # the script has used `torch.compile(fullgraph=True)`
 
     def size(self) -> int:
-        """Returns the number of ranks in a group."""
+        """Returns the number of ranks in the largest group."""
 
     def threshold(self) -> int | None:
         """Returns the most tokens that fit whole, if the user has said that."""
@@ -61,12 +63,27 @@ class WrappedModel:
         self.script_thread: int | None = None  # which trains it; see phases.py
         self.is_found = False  # only a call has shown it, and no wrapper; see finding.py
         self.is_in_step = False  # all groups make the same passes
+        self.smaller_groups: dict[int, SmallerGroup] = {}  # by their size, once it was chosen
+        self.least_group_size = 2  # it grows if a turn fails on such a group
         self._names: dict[nn.Module, str] = {}
 
-    @property
+    @functools.cached_property
     def runtime(self) -> Runtime:
+        """That of the largest group, also while a pass gives the adapter a smaller one."""
         assert self.adapter
         return self.adapter.context.runtime
+
+    def runtime_for(self, size: int) -> Runtime:
+        """Returns the runtime for turns on groups of `size` ranks. Collective."""
+        assert self.adapter
+        if size == self.runtime.group.size:
+            return self.runtime
+        self.runtime.jobs.commit()
+        if size not in self.smaller_groups:
+            self.smaller_groups[size] = SmallerGroup(self.adapter.context, size)
+        runtime = self.smaller_groups[size].runtime
+        runtime.keep_new_weights()  # The largest group has taken those that were new.
+        return runtime
 
     @property
     def communicates(self) -> bool:
@@ -88,7 +105,8 @@ class WrappedModel:
             return []
         jobs = self.runtime.jobs
         world = [jobs.world.job.session] if jobs.world and self.is_in_step else []
-        return [jobs.current.session, *world]
+        smaller = [x.runtime.jobs.current.session for x in list(self.smaller_groups.values())]
+        return [jobs.current.session, *world, *smaller]
 
     def name_of(self, module: nn.Module) -> str:
         """Returns a name for the model or one of its modules, which is equal on all ranks."""

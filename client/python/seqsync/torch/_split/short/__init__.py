@@ -1,6 +1,8 @@
 """Lets short batches run whole, each on its own rank and all at once, in place of their turns.
 
     tokens.py     how many tokens a call will have, from the shapes of its inputs
+    demand.py     how much memory they need
+    room.py       how much is free
     limits.py     how many fit whole
     awaiting.py   how many earlier ones still hold their activations
     planner.py    asks the daemon which calls get a turn

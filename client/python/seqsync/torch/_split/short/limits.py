@@ -1,6 +1,7 @@
-"""Decides whether a call fits whole: whether it needs no more memory than a share has needed.
+"""Learns from the turns of a module how large its whole calls may be.
 
-The rule depends on sizes alone, and not on free memory. So a run repeats, and the peak never rises.
+`fit` asks whether a call needs no more memory than a share of a turn has needed. That depends on
+sizes alone, and not on free memory. So a run repeats, and the peak never rises.
 A resumed run begins again without any share, and so needs no more memory than the first.
 """
 
@@ -8,22 +9,27 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
 from torch import nn
 
+from seqsync.torch._core.averaging import owners
 from seqsync.torch._models.cost import AssumedTransformer
+from seqsync.torch._models.record import RecordedCall
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._split.short import head
+from seqsync.torch._split.short.demand import LOGIT_BYTES, Demand, Scale
 from seqsync.torch._split.short.tokens import Sizes, TokenCounts
 
 # Bytes at the peak. A turn has only the first kind, but a whole call may have all.
 _FEATURE_BYTES = 64  # for a token and a feature: the least that a layer's backward pass needs
-_LOGIT_BYTES = 14  # for a token and a class: the logit, the log-softmax and two gradients
 _MASK_BYTES = 3  # for a pair of tokens: a flag, and the bias that PyTorch makes of it
 _SCORE_BYTES = 12  # for a pair and a head: the score, its softmax and a gradient
 _POSITIONS = 8  # later calls before one backward pass count as the last of these
+_LONGER = 1.5  # times the tokens of the measured turn, from which on another one is measured
+_REACH = 4  # likewise, up to which memory is predicted
 
 _events = itertools.count(1)  # orders the first calls and the turns of all modules
 
@@ -34,6 +40,8 @@ class Fit(NamedTuple):
     tokens: float
     fits_whole: bool
     defers_logits: bool = False  # or else it would not fit
+    may_fail: bool = False  # and must then take a turn after all
+    least_ranks: int = 0  # of its turn; 0 stands for the largest group
 
 
 class Limits:
@@ -45,16 +53,22 @@ class Limits:
 
     def __init__(self, module: nn.Module) -> None:
         self.transformer = AssumedTransformer.like(module)
+        self.demand: Demand | None = None  # of the longest measured turn
+        self.is_reported = False  # the log has the limit
+        self._measured_tokens = 0.0  # also if that turn has hidden its memory
         self._counts = TokenCounts()
         self._shares = [0.0] * (_POSITIONS + 1)  # in tokens, of the largest calls
         self._head: tuple[int, int] | None = None  # the classes and the width of deferred logits
         self._pair_cost = 0.0  # the memory of a pair of tokens, over that of a token
+        self._pair_bytes = 0
         self._is_compiled = False
         self._first_call = next(_events)
         self._latest_turn = 0
 
-    def add(self, sizes: Sizes, call: SplitCall, position: int, may_skip_padding: bool) -> None:
-        """Notes the tokens and the memory of a split `call`, whose inputs had these `sizes`."""
+    def add(
+        self, sizes: Sizes, call: SplitCall, position: int, may_skip_padding: bool, ranks: int
+    ) -> None:
+        """Notes the tokens of a split `call` and its `sizes`. The largest group has `ranks`."""
         self._latest_turn = next(_events)
         attended = max(call.attended_tokens, default=0)
         # Only planned attention shows how many tokens come of pixels. Without it, the counted ones
@@ -64,14 +78,67 @@ class Limits:
         self._counts.add(sizes, first, call.attended_tokens, call.group.size)
         may_skip_padding |= call.has_skipped_padding
         tokens = attended if may_skip_padding else max(attended, first)
-        share = tokens / call.group.size
+        share = tokens / ranks
         # A whole call has no tiles, so its layers need the memory of all its tokens.
         share = min(share, call.runtime.tile_tokens or share)
         position = min(position, _POSITIONS)
         self._shares[position] = max(self._shares[position], share)
         self._head = self._head or call.deferred_head
-        self._pair_cost = max(self._pair_cost, _pair_cost(call))
+        for width, pair_bytes in _bytes_of_pairs(call):
+            self._pair_bytes = max(self._pair_bytes, pair_bytes)
+            self._pair_cost = max(self._pair_cost, pair_bytes / (_FEATURE_BYTES * width))
         self._is_compiled |= bool(call.graphs)
+
+    def is_worth_measuring(self, sizes: Sizes) -> bool:
+        return self.predict(sizes) > _LONGER * self._measured_tokens
+
+    def add_memory(self, sizes: Sizes, samples: int, call: RecordedCall, allocated: int) -> None:
+        """Follows `add` for a turn that was worth measuring, and has kept `allocated` bytes."""
+        tokens = self._measured_tokens = self.predict(sizes)
+        footprint = call.footprint
+        if footprint is None or math.isinf(tokens):
+            return
+        has_attention = max(call.attended_tokens, default=0) > call.group.size
+        if has_attention:
+            tokens = min(tokens, max(call.first_tokens, *call.attended_tokens))
+        if call.graphs:  # whose inner tensors nothing has seen
+            hidden = tokens * self.transformer.width * _FEATURE_BYTES / 4
+            footprint.largest_tensor = max(footprint.largest_tensor, hidden)
+        uncounted = max(allocated - (footprint.saved + footprint.other).kept, 0)
+        self.demand = Demand(
+            footprint,
+            sizes,
+            tokens,
+            samples,
+            call.group.size,
+            weight_copies=uncounted + _bytes_of_passing_gradients(call.context.module),
+            kv_cache=tokens * _cache_bytes_of_token(call),
+            may_store_scores=not has_attention or self._pair_bytes > _MASK_BYTES,
+            script=self.demand.script * tokens / self.demand.tokens if self.demand else 0,
+            has_whole_logits=bool(self.demand and self.demand.has_whole_logits),
+        )
+
+    def can_predict(self, sizes: Sizes, tokens: float) -> bool:
+        """Returns whether a call is near enough to the measured turn for the next two methods."""
+        if self.demand is None or tokens > _REACH * self.demand.tokens:
+            return False
+        return self._counts.keep_proportions(sizes, tokens)
+
+    def bytes_of_whole(self, tokens: float, samples: int, defers_logits: bool) -> float:
+        assert self.demand
+        scale = self._scale(tokens, samples)
+        pairs = self._pair_bytes * tokens**2 / samples
+        return pairs + self.demand.whole(scale, torch.is_grad_enabled(), defers_logits)
+
+    def bytes_of_turn(self, tokens: float, samples: int, ranks: int) -> float:
+        assert self.demand
+        return self.demand.in_turn(self._scale(tokens, samples), ranks)
+
+    def _scale(self, tokens: float, samples: int) -> Scale:
+        """Later turns may have shown that the measured one had fewer tokens than it seemed."""
+        assert self.demand
+        ratio = tokens / min(self.demand.tokens, self.predict(self.demand.sizes))
+        return Scale(ratio, max(ratio * self.demand.samples / samples, 1))
 
     @property
     def has_turns(self) -> bool:
@@ -110,7 +177,7 @@ class Limits:
         if not (needed <= share and self._counts.fit_in_each_part(sizes)):
             return Fit(tokens, False)
         classes, width = self._head or (0, 1)
-        if needed + tokens * _LOGIT_BYTES * classes / (_FEATURE_BYTES * width) <= share:
+        if needed + tokens * LOGIT_BYTES * classes / (_FEATURE_BYTES * width) <= share:
             return Fit(tokens, True)
         return Fit(tokens, can_defer, can_defer)
 
@@ -119,15 +186,32 @@ class Limits:
         return head.layers_like(module, self._head) if self._head and not self._is_compiled else ()
 
 
-def _pair_cost(call: SplitCall) -> float:
-    """Returns a whole call's memory for a pair of tokens, over its memory for one token.
+def _bytes_of_passing_gradients(module: nn.Module) -> int:
+    """Counts the largest gradient before it is accumulated. FSDP and ZeRO-3 copy it twice."""
+    weights = owners.shaped_weights(module)
+    largest = max(
+        (shape.numel() * p.itemsize for shape, p in weights if p.requires_grad), default=0
+    )
+    return 3 * largest if owners.has_sharded_weights(module) else largest
+
+
+def _cache_bytes_of_token(call: SplitCall) -> int:
+    """A model of transformers returns a KV cache in eval mode, also if nobody asks for it."""
+    configs = (getattr(x, "config", None) for x in call.context.module.modules())
+    if not any(getattr(config, "use_cache", False) for config in configs):
+        return 0
+    layers = call.runtime.jobs.layers.items()
+    return sum(n * x.kv_heads * (x.dim + x.value_dim) * x.dtype.itemsize for x, n in layers)
+
+
+def _bytes_of_pairs(call: SplitCall) -> Iterator[tuple[int, int]]:
+    """Yields the width of each kind of attention, and its bytes for a pair in a whole call.
 
     A split call replaces the dense masks of transformers, and attention that stores scores.
     """
     runtime = call.runtime
     configs = (getattr(x, "config", None) for x in runtime.settings.module.modules())
     kernels = {getattr(config, "_attn_implementation", None) for config in configs}
-    cost = 0.0
     for layer in runtime.jobs.layers:
         if runtime.device.type == "cuda":  # PyTorch has no fused kernel for these
             is_grouped_in_float32 = layer.dtype == torch.float32 and layer.kv_heads < layer.heads
@@ -137,5 +221,4 @@ def _pair_cost(call: SplitCall) -> float:
         pair_bytes = _MASK_BYTES if "sdpa" in kernels else 0
         if is_unfused or "eager" in kernels:
             pair_bytes = _MASK_BYTES + _SCORE_BYTES * layer.heads
-        cost = max(cost, pair_bytes / (_FEATURE_BYTES * layer.heads * layer.dim))
-    return cost
+        yield layer.heads * layer.dim, pair_bytes

@@ -15,25 +15,30 @@ from seqsync.torch._models.cost import AssumedTransformer, Cost, cost_of
 
 # What a turn adds on the host to a split call: in all, and for a counted operator in all passes.
 _TURN_NS = 10_000_000
-_OPERATOR_NS = 600_000
+_OPERATOR_NS = 700_000
+_OPERATOR_NS_PER_RANK = 400_000  # A turn of Llama 8B takes 0.48 s on 2 ranks, and 1.15 s on 8.
 
 
 class TurnPlan(NamedTuple):
-    """Says which ranks of this group get a turn. Each list has the longest call first."""
+    """Says which ranks of the chosen group get a turn. Each list has the longest call first."""
 
     owners: Sequence[int]  # of the calls that get a turn
     whole: Sequence[int]
     heads: Sequence[nn.Linear]  # whose logits this rank defers in a whole call
     sizes: Sequence[tuple[int, int]]  # the FLOPs and the bytes of each rank's call
+    may_fail: bool = False  # all calls run whole, but one may then need a turn
 
 
-def cost_of_turn(transformer: AssumedTransformer, tokens: float, samples: int, size: int) -> Cost:
+def cost_of_turn(
+    transformer: AssumedTransformer, tokens: float, samples: int, size: int, ranks: int
+) -> Cost:
     """Estimates the cost of a turn for the daemon. `size` is that of the arguments in bytes."""
     if math.isinf(tokens):
         return Cost()
     counts = transformer.counts_of(tokens, samples)
     cost = cost_of(counts, size)
-    return cost._replace(overhead_ns=cost.overhead_ns + _TURN_NS + _OPERATOR_NS * counts.operators)
+    operator_ns = _OPERATOR_NS + _OPERATOR_NS_PER_RANK * min(ranks, 8)
+    return cost._replace(overhead_ns=cost.overhead_ns + _TURN_NS + operator_ns * counts.operators)
 
 
 class Planner:
@@ -47,21 +52,27 @@ class Planner:
         rates = runtime.jobs.current.rates(runtime.group, runtime.settings.speeds, runtime.device)
         weight_bytes = _bytes_of_pass(runtime.settings.module) if in_step else 0
         # Each rank asks its own daemon, and all must get the same answer.
-        rows = ranks.numbers(
-            runtime.jobs.job_of(ranks).plans_turns(), weight_bytes, *map(int, rates)
-        )
-        self._is_supported, self._weight_bytes, *self._rates = map(min, zip(*rows, strict=True))
+        job = runtime.jobs.job_of(ranks)
+        own = job.plans_turns(), job.plans_turns(least_size=2), weight_bytes, *map(int, rates)
+        least = map(min, zip(*ranks.numbers(*own), strict=True))
+        self._is_supported, self._chooses_sizes, self._weight_bytes, *self._rates = least
         if not self._is_supported:
             warn("short batches get a turn too, since a seqsyncd is too old to plan; upgrade it")
 
-    def plan(self, costs: Sequence[Cost], fits_whole: Sequence[bool]) -> list[bool]:
-        """Returns whether each call gets a turn. All ranks pass the same arguments."""
-        if not self._is_supported:
-            return [True] * len(costs)
+    def plan(self, costs: Sequence[Cost], fits_whole: Sequence[bool], least: int = 0) -> list[int]:
+        """Returns the number of ranks for each call. All ranks pass the same arguments.
+
+        `least` is the smallest size of groups that the daemon may choose, if it has a choice.
+        """
         size = self._runtime.group.size
+        if not self._is_supported:
+            return [size] * len(costs)
+        if least and not self._chooses_sizes:
+            warn("all turns take the largest group, since a seqsyncd is too old; upgrade it")
+            least = 0
         job = self._runtime.jobs.job_of(self._ranks)
-        calls = job.plan_turns(costs, self._rates, size, fits_whole, self._weight_bytes)
-        return [len(call.ranks) > 1 for call in calls]
+        calls = job.plan_turns(costs, self._rates, size, fits_whole, self._weight_bytes, least)
+        return [len(call.ranks) for call in calls]
 
 
 def _bytes_of_pass(module: nn.Module) -> int:

@@ -130,6 +130,15 @@ class TokenCounts:
                     return False
         return True
 
+    def keep_proportions(self, sizes: Sizes, tokens: float) -> bool:
+        """Returns False if one of several parts has a larger share of the call than it has had."""
+        for name, size in sizes.items() if self._ranks else ():
+            seen = self._seen.get(name)
+            if seen and size.rows >= MIN_TOKENS:
+                if size.elements > max(seen.most_elements, tokens / seen.least_ratio):
+                    return False
+        return True
+
     def predict(self, sizes: Sizes) -> float:
         """Returns the most tokens that a call may have, or infinity."""
         if not self._seen:

@@ -26,6 +26,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.batch_loop.adapter import naming_owner
 from seqsync.torch._models.hooks import count_hooks
+from seqsync.torch._models.record import RecordedCall
 from seqsync.torch._models.sending import contents, own_device
 from seqsync.torch._models.sending.packing import Packed, broadcast, pack
 from seqsync.torch._models.sending.snapshot import Edits, View
@@ -44,7 +45,8 @@ from seqsync.torch._split.outputs.inner_outputs import GradientTap
 from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
-from seqsync.torch._split.short.tokens import sizes_of
+from seqsync.torch._split.short import room
+from seqsync.torch._split.short.tokens import samples_in, sizes_of
 from seqsync.torch._split.state import new_memory
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers, LateWrite
 from seqsync.torch._split.state.operands import Operands
@@ -135,6 +137,9 @@ class Passes:
         stack.enter_context(self._state.running_pass(phase, turn))
         stack.enter_context(naming_owner(self._runtime.group, self.owner))
         stack.enter_context(patched(self._transfers, "are_possible", True))
+        if smaller := self._model.smaller_groups.get(self._runtime.group.size):
+            stack.enter_context(patched(self._model.adapter, "context", smaller.context))
+            stack.enter_context(patched(self._model.adapter, "reads", smaller.reads))
 
     def _prevent_repeated_effects(self, stack: contextlib.ExitStack, phase: Phase) -> None:
         """Has the model print, write and run hooks on weights only as often as in the plain run."""
@@ -195,21 +200,41 @@ class Passes:
         return self._request.receive(self.owner, self._transfers.stand_in)
 
     def _call(self, inputs: Inputs, pickled_bytes: int) -> object:
-        """Runs the model, and notes how many tokens such inputs have."""
+        """Runs the model, and notes the tokens and the memory of such inputs."""
         request = self._request
         adapter = self._model.adapter
         assert adapter
         sizes = sizes_of(inputs, pickled_bytes)
         earlier = weakref.ref(adapter.latest) if adapter.latest else lambda: None
-        with patched(self._runtime.weights, "are_compared", request.has_compared_weights):
-            with new_memory.zeroed(has_tiles=bool(self._runtime.tile_tokens)):
-                value = request.method(inputs)
+        limits = request.limits
+        samples = samples_in(inputs)
+        is_measured = limits is not None and limits.is_worth_measuring(sizes)
+        allocated = room.allocator_bytes(request.device, "allocated") if is_measured else 0
+        with (
+            patched(self._runtime.weights, "are_compared", request.has_compared_weights),
+            patched(adapter.record, "must_measure", is_measured),
+            new_memory.zeroed(has_tiles=bool(self._runtime.tile_tokens)),
+        ):
+            value = request.method(inputs)
         call = adapter.latest
         if call is None or call is earlier():
             return value
         request.has_compared_weights = not request.frozen.differ
-        if request.limits:
-            request.limits.add(sizes, call, request.position, not request.needs_padding)
+        if limits is None:
+            return value
+        ranks = self._model.runtime.group.size
+        limits.add(sizes, call, request.position, not request.needs_padding, ranks)
+        if is_measured and isinstance(call, RecordedCall):
+            allocated = room.allocator_bytes(request.device, "allocated") - allocated
+            limits.add_memory(sizes, samples, call, allocated)
+            if self._model.run.is_auto and not limits.demand:
+                name = type(request.module).__name__
+                self._model.run.report(
+                    f"cannot count the activations of {name}, and so splits all but its short "
+                    "batches; set SEQSYNC_SPLIT_ABOVE to the tokens that fit one rank"
+                )
+        if self.is_own and request.has_gradients:
+            self._model.short_calls.own_turn = limits, limits.predict(sizes)
         return value
 
     def _forward(self) -> ForwardResult:
@@ -401,9 +426,8 @@ class Passes:
 
     def free_shards(self) -> None:
         """Frees the outputs that no rank has any longer. Each keeps its shard for a lone read."""
-        assert self._model.adapter
         if self.is_split:
-            self._model.adapter.reads.before_collective()
+            self._runtime.serve_reads()
 
     # The backward pass
 

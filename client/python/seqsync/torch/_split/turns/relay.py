@@ -90,6 +90,7 @@ class CallInTurns:
         state.on_release(self._release)
         self.model = model
         self.sums_on_owner = sums_on_owner
+        self.is_in_smaller_group = request.runtime is not model.runtime
         self.is_of_wrapper = False  # the script has called DeepSpeed's engine, and not a part of it
         self.anchor = torch.empty(0, device=request.device, requires_grad=True)
         if request.fsdp1_call:
@@ -122,7 +123,7 @@ class CallInTurns:
             self._turns.append(WholePasses(*common, plan))
             self._turns[-1].mutes_hooks |= self.sums_on_owner
         self._latest = self._turns[0]  # that has begun a pass
-        if self._request.is_unknown and not self.model.gathers:
+        if self._request.is_unknown and not (self.model.gathers or self.state.has_result):
             self._own_turn.replace_cache = functools.partial(late_cache, self.model, self._request)
 
     @property
@@ -140,7 +141,7 @@ class CallInTurns:
         self._own_streams = streams.get_states(request.stream_device)
         try:
             yield
-        except NeedsAllBatches:
+        except (NeedsAllBatches, failures.OtherBatchFailed):
             self.state.move_to(Phase.NEW)
             raise
         except BaseException as error:
@@ -206,6 +207,8 @@ class CallInTurns:
         with self._computing():
             if offer and offer.is_checkpointed:  # whose function a turn must not be inside
                 errors = self._on_worker(self._run_offered)
+            elif self.is_in_smaller_group and not self.model.gathers:
+                errors = self._start_in_smaller_group()
             else:
                 errors = self._run_offered() if offer else self._start()
         self.state.rewind = None
@@ -217,6 +220,9 @@ class CallInTurns:
                 self._advance()
             if self._due and not self._request.has_gradients:
                 self._due.pop().drop_graph()
+        if self.state.has_result:
+            self.model.changing[self._request.module] = self._request.state.changing()
+            return None, False
         return self._give_to_script()
 
     def _run_offered(self) -> dict[int, OutOfMemoryError]:
@@ -264,9 +270,8 @@ class CallInTurns:
         self._due.append(turn)
         self.state.obstacle = None
         # Stopping a pass ends the job. Its collectives can instead run, if all ranks are in it.
-        self.state.runs_collectives = (
-            is_first and turn.is_split and not self.model.has_several_groups
-        )
+        has_groups = self.model.has_several_groups or self.is_in_smaller_group
+        self.state.runs_collectives = is_first and turn.is_split and not has_groups
         is_timed = turn.is_own and turn.is_split and not self.state.offer
         with self.model.replays.holds.timing_forward() if is_timed else contextlib.nullcontext():
             outcome = turn.forward()
@@ -342,6 +347,30 @@ class CallInTurns:
                 self._vote(releases=True)
             self.model.failures.retry = failures.Retry(self.plan, self._number)
         return errors
+
+    def _start_in_smaller_group(self) -> dict[int, OutOfMemoryError]:
+        """Runs `_start`. After any error, all ranks begin the call again on a larger group."""
+        runtime = self._request.runtime
+        has_failed = False
+        try:
+            self._start()
+        except Exception as error:
+            has_failed = True
+            runtime.jobs.abort(error)
+            failures.free_activations(error)
+        answers = self.model.meetings.meet(Meeting.HOLDER, self._number, has_failed)
+        if not any(flag for flag, *_ in answers):
+            return {}
+        size = runtime.group.size
+        text = f"no longer uses groups of {size} ranks, since a turn has failed on one"
+        self.model.run.report(text)
+        self.model.least_group_size = size + 1
+        runtime.jobs.abort(Error(text))
+        self.model.failures.graph_version += 1
+        self.state.rewind = self._outcome = None
+        while self._due:
+            self._due.pop().drop_graph()
+        raise failures.OtherBatchFailed(text)
 
     def _raise_on_owners(self, errors: dict[int, OutOfMemoryError]) -> NoReturn:
         """Raises this rank's own error, or else has its call begin again."""
