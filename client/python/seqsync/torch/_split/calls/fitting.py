@@ -12,7 +12,7 @@ import math
 import torch
 from torch import nn
 
-from seqsync.torch._models.report import format_size
+from seqsync._messages import format_size
 from seqsync.torch._split import phases
 from seqsync.torch._split.memory import holders
 from seqsync.torch._split.model import watched
@@ -41,18 +41,25 @@ def fit(
     model: WatchedModel, module: nn.Module, sizes: Sizes, samples: int, is_in_trainer: bool
 ) -> Fit:
     """Predicts the tokens of a call, and decides where it fits."""
+    found = fit_by_memory(model, module, sizes, samples, is_in_trainer)
+    tokens = found.tokens
+    threshold = model.run.threshold()
+    if threshold is None or _always_takes_turn(model):
+        return found
+    least_ranks = math.ceil(tokens / threshold) if threshold and math.isfinite(tokens) else 0
+    return Fit(tokens, tokens <= threshold, least_ranks=least_ranks)
+
+
+def fit_by_memory(
+    model: WatchedModel, module: nn.Module, sizes: Sizes, samples: int, is_in_trainer: bool
+) -> Fit:
+    """Decides as if the user had set no threshold."""
     has_gradients = torch.is_grad_enabled()
-    if model.adapter and model.adapter.awaits_verification:
-        return Fit(math.inf, False)
     limits = model.short_calls.limits(module, has_gradients)
     known = limits if limits.has_turns else model.short_calls.limits(module, True)
     tokens = known.predict(sizes)
-    # FSDP2 and ZeRO cannot begin the passes of an earlier call in the midst of a plain one.
-    if has_gradients and model.communicates and _awaiting_turns(model):
+    if _always_takes_turn(model):
         return Fit(tokens, False)
-    if has_gradients and model.has_several_groups and model.runtime.has_new_weights():
-        return Fit(tokens, False)
-
     found = _by_earlier_turns(model, module, sizes, samples, tokens, is_in_trainer)
     if not has_gradients and not found.fits_whole:
         found = _without_gradients(model, module, sizes, samples, tokens)
@@ -60,11 +67,18 @@ def fit(
         by_memory = _by_free_memory(model, module, limits, samples, tokens)
         found = by_memory if by_memory.fits_whole else found
         found = found._replace(least_ranks=by_memory.least_ranks)
-    threshold = model.run.threshold()
-    if threshold is None:
-        return found
-    least_ranks = math.ceil(tokens / threshold) if threshold and math.isfinite(tokens) else 0
-    return Fit(tokens, tokens <= threshold, least_ranks=least_ranks)
+    return found
+
+
+def _always_takes_turn(model: WatchedModel) -> bool:
+    if model.adapter and model.adapter.awaits_verification:
+        return True
+    if not torch.is_grad_enabled():
+        return False
+    # FSDP2 and ZeRO cannot begin the passes of an earlier call in the midst of a plain one.
+    if model.communicates and _awaiting_turns(model):
+        return True
+    return model.has_several_groups and model.runtime.has_new_weights()
 
 
 def _by_earlier_turns(
@@ -130,7 +144,8 @@ def _by_free_memory(
     # The later calls before the same backward pass need their part of it.
     calls_left = model.short_calls.calls_in_backward - sum(map(position_of_call, models))
     allowed = _USABLE * free / max(calls_left, 1)
-    if training.steps and not limits.is_reported:  # The optimizer's state exists by now.
+    # The optimizer's state exists after the first step.
+    if training.steps and module not in model.short_calls.most_tokens:
         _report_limit(model, module, limits, samples, allowed)
 
     def fits_on(ranks: int) -> bool:
@@ -163,14 +178,15 @@ def _report_limit(
     model: WatchedModel, module: nn.Module, limits: Limits, samples: int, allowed: float
 ) -> None:
     """Logs the most tokens that fit whole, so that the user can pin them."""
-    limits.is_reported = True
     defers = _can_defer(model, module, limits)
     counts = range(1, 1 << 40)
     most = bisect.bisect(counts, allowed, key=lambda x: limits.bytes_of_whole(x, samples, defers))
+    model.short_calls.most_tokens[module] = most
     if model.run.threshold() is None and module not in model.layers:
         model.run.report(
-            f"finds that a batch of {type(module).__name__} fits one rank with up to {most} tokens, "
-            f"in {format_size(int(max(allowed, 0)))}; SEQSYNC_SPLIT_ABOVE={most} would pin that"
+            f"finds that a batch of {type(module).__name__} fits one rank with up to {most} "
+            f"tokens, in {format_size(int(max(allowed, 0)))}; to keep that limit in every run, set "
+            f"SEQSYNC_SPLIT_ABOVE={most}"
         )
 
 

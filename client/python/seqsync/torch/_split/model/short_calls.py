@@ -19,6 +19,7 @@ class ShortCalls:
         self.input_sizes: Sizes = {}  # of the latest call for which the ranks have met
         self.calls_in_backward = 1  # the most, of any models, in a backward pass through this one
         self.own_turn: tuple[Limits, float] | None = None  # the latest that trains, and its tokens
+        self.most_tokens: dict[nn.Module, int] = {}  # that fit one rank, as `auto` has logged
         self.awaiting = AwaitingCalls()  # that have run whole
         self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients
         self._planners: dict[bool, Planner] = {}  # by `is_in_step`

@@ -54,7 +54,6 @@ class Limits:
     def __init__(self, module: nn.Module) -> None:
         self.transformer = AssumedTransformer.like(module)
         self.demand: Demand | None = None  # of the longest measured turn
-        self.is_reported = False  # the log has the limit
         self._measured_tokens = 0.0  # also if that turn has hidden its memory
         self._counts = TokenCounts()
         self._shares = [0.0] * (_POSITIONS + 1)  # in tokens, of the largest calls
