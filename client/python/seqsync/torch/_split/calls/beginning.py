@@ -327,6 +327,8 @@ def _ranks_of_calls(
     planner = model.short_calls.planner()
     costs = [x.cost for x in summaries]
     fits_whole = [bool(x.fits_whole) for x in summaries]
+    if all(fits_whole) and not torch.is_grad_enabled():  # Such calls gain too little from balance.
+        return [1] * len(costs)
     # Experts would count the tokens of a rank that only goes along.
     if model.gathers and experts.layers_of(module):
         return planner.plan([Cost()] * len(costs), [all(fits_whole)] * len(costs))

@@ -46,8 +46,15 @@ def fit(
     threshold = model.run.threshold()
     if threshold is None or _always_takes_turn(model):
         return found
-    least_ranks = math.ceil(tokens / threshold) if threshold and math.isfinite(tokens) else 0
-    return Fit(tokens, tokens <= threshold, least_ranks=least_ranks)
+    if not (model.run.is_auto and threshold):
+        return Fit(tokens, tokens <= threshold)
+    # The limit from the log counts on deferred logits, which only a first turn can find.
+    if torch.is_grad_enabled() and module not in model.changing:
+        return found
+    can_defer = _can_defer(model, module, model.short_calls.limits(module, True))
+    defers = can_defer and (found.defers_logits or not found.fits_whole)
+    least_ranks = found.least_ranks and max(found.least_ranks, math.ceil(tokens / threshold))
+    return Fit(tokens, tokens <= threshold, defers, least_ranks=least_ranks)
 
 
 def fit_by_memory(
@@ -117,21 +124,27 @@ def _without_gradients(
     device = model.runtime.device
     is_on_gpu = device.type == "cuda"
     free = room.free_bytes(device) if is_on_gpu or model.run.is_auto else math.inf
-    allowed = _USABLE * free if model.run.is_auto else min(_USABLE * free, _below_training_peak())
+    allowed = _USABLE * free
+    if not model.run.is_auto:
+        allowed = min(allowed, _below_training_peak(device))
     needed, defers = _bytes_of_whole(model, module, limits, samples, tokens, allowed)
     may_fail = is_on_gpu and needed > _HARMLESS * free and model.failures.can_restart()
     return Fit(tokens, needed <= allowed, defers, may_fail)
 
 
-def _below_training_peak() -> float:
+def _below_training_peak(device: torch.device) -> float:
     """Returns the bytes that a call may take now, and still stay below the peak of training."""
     models = watched.models()
-    turns = [
-        x.demand.footprint for m in models for x in m.short_calls.training_limits() if x.demand
-    ]
-    if any(map(position_of_call, models)):  # A teacher runs beside the saved activations.
-        return max((x.layer.kept for x in turns), default=0)
-    return max((x.peak().kept for x in turns), default=0)
+    if device.type == "cuda":
+        peak = max(model.short_calls.training_peak for model in models)
+        return peak - room.allocator_bytes(device, "allocated")
+    are_saved = any(map(position_of_call, models))  # as when a teacher follows its student
+    rooms = [0.0]
+    for limits in (x for model in models for x in model.short_calls.training_limits()):
+        if turn := limits.demand:
+            in_use = turn.footprint.saved.kept if are_saved else 0
+            rooms.append(limits.bytes_of_turn(turn.tokens, turn.samples, turn.ranks) - in_use)
+    return max(rooms)
 
 
 def _by_free_memory(

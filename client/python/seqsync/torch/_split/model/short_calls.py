@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import torch
 from torch import nn
 
 from seqsync.torch._split.model.wrapped import WrappedModel
@@ -20,6 +21,7 @@ class ShortCalls:
         self.calls_in_backward = 1  # the most, of any models, in a backward pass through this one
         self.own_turn: tuple[Limits, float] | None = None  # the latest that trains, and its tokens
         self.most_tokens: dict[nn.Module, int] = {}  # that fit one rank, as `auto` has logged
+        self.training_peak = 0  # of the allocator of its GPU, in bytes
         self.awaiting = AwaitingCalls()  # that have run whole
         self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients
         self._planners: dict[bool, Planner] = {}  # by `is_in_step`
@@ -35,6 +37,11 @@ class ShortCalls:
         """Returns the limits of the calls with gradients, for all modules other than one."""
         found = self._limits.items()
         return [x for (module, trains), x in found if trains and module is not without]
+
+    def note_peak(self, device: torch.device) -> None:
+        """Follows a backward pass in turns, since the script may reset the allocator's peak."""
+        if device.type == "cuda":
+            self.training_peak = max(self.training_peak, torch.cuda.max_memory_allocated(device))
 
     def planner(self) -> Planner:
         """Returns the planner for the ranks that meet. It is collective the first time."""
