@@ -184,6 +184,73 @@ static void drawn_plans_fit_have_equal_turns_and_cost_no_time(void **state)
     }
 }
 
+/* Plans, checks that all groups have one size and as many turns, and returns the slowest's time. */
+static double planned_seconds(const struct turns_input *input, uint32_t *size)
+{
+    uint32_t expected_turns;
+    double slowest = 0;
+
+    assert_int_equal(turns_plan(input, groups), 0);
+    *size = 1;
+    for (uint32_t rank = 0; rank < input->calls.rank_count; rank++) {
+        *size = groups[rank].rank_count > *size ? groups[rank].rank_count : *size;
+    }
+    assert_int_equal(input->group_size % *size, 0);
+    group_seconds(0, *size, &expected_turns);
+    for (uint32_t first = 0; first < input->calls.rank_count; first += *size) {
+        uint32_t turns;
+
+        slowest = fmax(slowest, group_seconds(first, *size, &turns));
+        assert_int_equal(turns, expected_turns);
+    }
+    return slowest;
+}
+
+static void a_smaller_size_is_large_enough_and_saves_time(void **state)
+{
+    uint32_t seconds[24];
+    uint64_t seed = 2;
+    int smaller = 0;
+    (void)state;
+
+    for (int round = 0; round < 2000; round++) {
+        const uint32_t count = 2 + draw(&seed, 23);
+        uint32_t size;
+
+        for (uint32_t rank = 0; rank < count; rank++) {
+            seconds[rank] = draw(&seed, draw(&seed, 4) ? 10 : 60);
+        }
+        struct turns_input input = turns_of(seconds, count, count, draw(&seed, 100));
+        const double on_all = planned_seconds(&input, &size);
+
+        input.least_size = 1 + draw(&seed, count);
+        const double step = planned_seconds(&input, &size);
+
+        assert_true(size == 1 ? memchr(fits, 0, count) == NULL : size >= input.least_size);
+        if (size > 1 && size < count) {
+            assert_true(step < CALLS_STEP_SHARE * on_all);
+            smaller++;
+        } else {
+            assert_true(step == on_all);
+        }
+    }
+    assert_true(smaller > 0);
+}
+
+static void equal_calls_that_fit_get_no_turn_even_without_overhead(void **state)
+{
+    const uint32_t seconds[] = {900, 900, 900, 900, 900, 900, 900, 900};
+    struct turns_input input = turns_of(seconds, 8, 8, 900);
+    (void)state;
+
+    for (uint32_t rank = 0; rank < 8; rank++) {
+        costs[rank].overhead_ns = 0;
+    }
+    for (input.least_size = 0; input.least_size <= 8; input.least_size++) {
+        expect(&input, "........");
+    }
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -191,6 +258,8 @@ int main(void)
         cmocka_unit_test(each_pass_over_sharded_weights_counts),
         cmocka_unit_test(the_fastest_size_that_fits_is_chosen),
         cmocka_unit_test(drawn_plans_fit_have_equal_turns_and_cost_no_time),
+        cmocka_unit_test(a_smaller_size_is_large_enough_and_saves_time),
+        cmocka_unit_test(equal_calls_that_fit_get_no_turn_even_without_overhead),
     };
 
     return cmocka_run_group_tests(tests, NULL, NULL);

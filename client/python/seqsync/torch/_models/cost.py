@@ -203,11 +203,13 @@ class AssumedTransformer(NamedTuple):
 
     @classmethod
     def like(cls, module: nn.Module) -> AssumedTransformer:
-        shapes = [shape for shape, _ in shaped_weights(module)]
-        # A LoRA has most of the matrices, but few of the weights.
+        """Takes the side that most weights share, so not a LoRA's rank or a number of experts."""
+        # bitsandbytes packs a matrix of 4 bits into one column.
+        states = ((shape, getattr(p, "quant_state", None)) for shape, p in shaped_weights(module))
+        shapes = [torch.Size(getattr(state, "shape", None) or shape) for shape, state in states]
         by_width = Counter({1: 0})
-        for shape in (x for x in shapes if len(x) > 1 and x.numel()):
-            by_width[min(shape[:2])] += shape.numel()
+        for shape in (x for x in shapes if len(x) > 1):
+            by_width.update(dict.fromkeys(sorted(shape)[-2:], shape.numel()))
         ((width, _),) = by_width.most_common(1)
         return cls(sum(shape.numel() for shape in shapes), width)
 

@@ -14,9 +14,9 @@ from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._models.cost import AssumedTransformer, Cost, cost_of
 
 # What a turn adds on the host to a split call: in all, and for a counted operator in all passes.
+# Neither grows with the group. Long kernels hide a part, but such calls gain from a turn anyway.
 _TURN_NS = 10_000_000
-_OPERATOR_NS = 700_000
-_OPERATOR_NS_PER_RANK = 400_000  # A turn of Llama 8B takes 0.48 s on 2 ranks, and 1.15 s on 8.
+_OPERATOR_NS = 2_800_000
 
 
 class TurnPlan(NamedTuple):
@@ -30,15 +30,14 @@ class TurnPlan(NamedTuple):
 
 
 def cost_of_turn(
-    transformer: AssumedTransformer, tokens: float, samples: int, size: int, ranks: int
+    transformer: AssumedTransformer, tokens: float, samples: int, size: int, _ranks: int = 0
 ) -> Cost:
     """Estimates the cost of a turn for the daemon. `size` is that of the arguments in bytes."""
     if math.isinf(tokens):
         return Cost()
     counts = transformer.counts_of(tokens, samples)
     cost = cost_of(counts, size)
-    operator_ns = _OPERATOR_NS + _OPERATOR_NS_PER_RANK * min(ranks, 8)
-    return cost._replace(overhead_ns=cost.overhead_ns + _TURN_NS + operator_ns * counts.operators)
+    return cost._replace(overhead_ns=cost.overhead_ns + _TURN_NS + _OPERATOR_NS * counts.operators)
 
 
 class Planner:
