@@ -19,9 +19,11 @@ TORCHRUN = sys.executable, "-m", "torch.distributed.run", "--standalone", "--npr
 
 @pytest.fixture
 def start(place):
-    def start_compare(*command, options=(), under=()):
+    def start_compare(*command, options=(), under=(), split="2"):
         place.environment |= {"OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu", "TOKEN": "a-secret"}
-        options = "--split=2", "--steps=3", "--report=report.json", *options
+        options = ["--steps=3", "--report=report.json", *options]
+        if split:
+            options.insert(0, f"--split={split}")
         return place.start(*under, *COMPARE, *options, "--", *command)
 
     return start_compare
@@ -29,17 +31,19 @@ def start(place):
 
 @pytest.fixture
 def finish(place):
-    """Returns the output on one line, and checks that no process is left."""
+    """Returns the list of files and the output on one line. No process may be left."""
 
     def finish_compare(process, status):
         output, progress = (text.decode() for text in process.communicate(timeout=600))
         logs = [path.read_text() for path in place.tmp.glob("seqsync-compare-*/*/output.txt")]
-        for folder in re.findall(r"output of each run is in (\S+)/\*/", progress):
+        lists = "".join(x.read_text() for x in place.tmp.glob("seqsync-compare-*/files.txt"))
+        print(progress + output, end="")
+        for folder in re.findall(r"output.txt in (\S+)", progress):
             shutil.rmtree(folder)
         assert process.returncode == status, "\n".join([progress, output, *logs])
         place.wait_for_end("tee")
         assert place.processes() == []
-        return " ".join(f"{progress} {output}".split())
+        return " ".join(f"{lists} {progress} {output}".split())
 
     return finish_compare
 
@@ -54,16 +58,18 @@ def report_in(place):
 
 
 @pytest.mark.slow
-def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place):
+def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place, capsys):
     (place.folder / "out").mkdir()
     (place.folder / "out/old.txt").write_text("the user's")
     output = compare("save", "--out=out", status=0)
     assert "SAME: the split run has the plain run's weights in 3 steps" in output
     assert "up to rounding in float32. But the variable does not help here" in output
-    assert "split run: step 3 of 3" in output and "second plain run" not in output
+    assert "split run: 3 of 3 steps" in output and "second plain run" not in output
     assert "1 0.001, 0.002 2 batches, same" in output
     assert "Sequential: 6 of 6 batches were split, with 100% of the FLOPs" in output
-    assert "plain run: has written out/step-1.txt, out/step-2.txt, out/step-3.txt" in output
+    assert "plain run has written: out/step-1.txt out/step-2.txt out/step-3.txt" in output
+    screen = re.sub(r".* after \d+ s\n", "", capsys.readouterr().out)  # A terminal erases these.
+    assert len(screen.splitlines()) <= 24 and "step-1.txt" not in screen
     assert [x.read_text() for x in place.folder.glob("out/step-*")] == ["a checkpoint"] * 3
 
     report = report_in(place)
@@ -72,8 +78,58 @@ def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place):
     plain, split = report["runs"]
     assert plain["peak_bytes"] > 0 and split["step_seconds"] > 0
     assert [0 < step["gradient_difference"] < 1e-5 for step in split["steps"]] == [True] * 3
-    assert split["steps"][0]["worst_tensor"]["name"] in output and report["saves_memory"] is False
+    assert (report["split"], report["auto"]) == (2, None)
+    worst = max((step["worst_tensor"] for step in split["steps"]), key=lambda x: x["difference"])
+    assert worst["name"] in output and report["saves_memory"] is False
     assert not re.search("/|trainer|a-secret", json.dumps(report))
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "split, options", [(None, ["teacher"]), ("auto:4", ["fsdp"])], ids=["variable", "option"]
+)
+def test_auto_is_checked_on_batches_that_fit(start, finish, place, split, options):
+    place.environment["SEQSYNC_SPLIT"] = "auto"
+    output = finish(start(sys.executable, TRAINER, *options, split=split), 0)
+    report = report_in(place)
+    assert (report["split"], report["auto"]["value"]) == (2, split or "auto")
+    assert {(x["split_batches"], x["whole_batches"]) for x in report["models"]} == {(6, 0)}
+    assert ("Teacher: 6 batches without gradients" in output) == ("teacher" in options)
+    (model,) = report["auto"]["models"]
+    assert "those of forced turns. With auto, up to 4 of the 6 batches" in output
+    assert f"the limit for one rank is {model['most_tokens']} tokens" in output
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_auto_reports_by_the_users_own_limit(start, finish, place):
+    place.environment["SEQSYNC_SPLIT_ABOVE"] = "80"
+    output = finish(start(sys.executable, TRAINER, split="auto"), 0)
+    assert "6 of 6 batches were split" in output
+    assert re.search("up to 1 of the 6 batches .* is 80 tokens", output)
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_the_verdict_says_that_a_teacher_ran_whole(compare):
+    assert "Calls without gradients could run whole" in compare("teacher", status=0)
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_auto_on_one_rank_proves_nothing(start, finish, place):
+    code = "import torch; torch.optim.SGD([torch.ones(1, requires_grad=True)]).step()"
+    assert "ranks, 1. Use a launcher" in finish(start(sys.executable, "-c", code, split="auto"), 2)
+    assert report_in(place)["split"] == 1
+
+
+def test_a_terminal_has_one_line_for_a_run(start):
+    code = "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))"
+    process = start("true", under=[sys.executable, "-c", code])
+    output = process.communicate(timeout=60)[0].decode()
+    shutil.rmtree(re.search(r"output.txt in (\S+)", output)[1])
+    assert "plain run: starting\r\x1b[Kseqsync-compare: plain run: 0 of 3 steps" in output
 
 
 @pytest.mark.slow
@@ -119,8 +175,8 @@ def test_other_dropout_masks_lead_to_runs_without_dropout(compare, place):
     "options, status, pattern",
     [
         ("own-step compress", 0, "in 3 steps, up to rounding in bfloat16"),
-        ("no-step", 2, "step 3 of 3 .* without calling `step`"),
-        ("cache", 0, "has read latents.*The second plain run is the reference"),
+        ("no-step", 2, "3 of 3 steps .* without calling `step`"),
+        ("cache", 0, "of earlier runs: latents.*The second plain run is the reference"),
         ("cache scale", 1, "third plain run.*the scale differs"),
         ("resume", 2, "the split run seems to have resumed.* last.pt$"),
     ],
@@ -201,6 +257,9 @@ def test_the_plain_run_has_none_of_the_variables_and_the_same_seeds(start, finis
     [
         ([], [], "give the training command after --"),
         (["true"], ["--split=1"], "--split is 1, but must be at least 2"),
+        (["true"], ["--split=auto:1"], "--split is auto:1, but must be at least 2"),
+        (["true"], ["--split=auto:"], "must be a number of ranks, auto, or auto:N"),
+        (["true"], ["--split="], "give --split, or set SEQSYNC_SPLIT"),
         (["A=1", "true"], [], "set A before seqsync-compare"),
         (["train.py"], [], "'train.py' is no program"),
         (["true"], ["--report=none/r.json"], "cannot write to none/r.json"),

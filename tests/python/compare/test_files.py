@@ -2,7 +2,6 @@
 
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -57,8 +56,18 @@ def test_small_files_are_put_back_and_nothing_is_deleted(start, finish, place, o
     process = start("sh", "-c", command)
     process.wait(60)
     assert [x.read_text() for x in sorted(place.tmp.rglob("log.txt"))] == ["new\n", "old\n"]
-    assert "out/last.pt, out/log.txt, out/step 9/config.json; all are back" in finish(process, 2)
+    output = finish(process, 2)
+    assert "out/last.pt out/log.txt out/step 9/config.json" in output
+    assert "out/last.pt and 2 more; all are back" in output
     assert contents(out) == before
+
+
+def test_many_files_take_one_line(start, finish, capsys):
+    command = "for n in $(seq 10 49); do mkdir $n; echo > $n/part; done"
+    assert finish(start("sh", "-c", command), 2).count("/part") == 40
+    screen = capsys.readouterr().out
+    assert "left 40 new or changed file(s) in the folder 10 and 39 more" in screen
+    assert "see files.txt" in screen and len(screen.splitlines()) < 10
 
 
 def test_a_removed_folder_gets_its_time_back(start, finish, out):
@@ -86,7 +95,6 @@ def test_small_files_are_put_back_after_ctrl_c(start, finish, place, out):
     process.send_signal(signal.SIGINT)
     finish(process, 130)
     assert (out / "log.txt").read_text() == "old\n"
-    shutil.rmtree(*place.tmp.glob("seqsync-compare-*"))
 
 
 @pytest.mark.parametrize("allowed", ["out/step 9", "/"])
@@ -104,7 +112,7 @@ def test_it_lists_only_what_the_command_has_left(start, finish, place, out):
     until((place.folder / "whole").exists, "the renamed folder")
     (out / "of another process").touch()
     (place.folder / "pipe").write_text("go on")
-    assert "has written out/log.txt, whole/a seqsync-compare:" in finish(process, 2)
+    assert "has written: out/log.txt whole/a seqsync-compare:" in finish(process, 2)
     assert (out / "log.txt").read_text() == "old\nmore\n"
 
 
@@ -137,7 +145,7 @@ def test_a_harmless_command_runs_without_seccomp(start, finish, place, out):
     )
     output = finish(start(sys.executable, "-c", code, under=WITHOUT_SECCOMP), 2)
     assert output.count("lacks the seccomp notifications") == 1
-    assert "has written done seqsync-compare:" in output and "stopped before" not in output
+    assert "has written: done seqsync-compare:" in output and "stopped before" not in output
     assert contents(out) == before
 
 

@@ -11,7 +11,7 @@ import torch
 from seqsync.compare import files, report
 from seqsync.compare.probe.checksums import checksum
 from seqsync.compare.probe.projection import project
-from seqsync.compare.records import PeakPhase, RankRecord, SplitModel, StepOfRank
+from seqsync.compare.records import AutoChoices, PeakPhase, RankRecord, SplitModel, StepOfRank
 from seqsync.compare.runs import CommandRun, Ending
 from seqsync.compare.verdict import VerdictKind, judge
 
@@ -104,7 +104,7 @@ def test_verdicts(of_split, of_second, outcome, text):
     verdict = judge(*runs)
     assert verdict.kind is outcome and text in verdict.reason, verdict
     assert outcome.name in report.text(verdict, runs)
-    assert "/" not in json.dumps(report.as_json(verdict, runs, 2), allow_nan=False)
+    assert "/" not in json.dumps(report.as_json(verdict, runs, "2"), allow_nan=False)
 
 
 def test_bfloat16_may_round_more_but_not_hide_a_scale():
@@ -132,7 +132,7 @@ def test_the_table_shows_a_scale_that_clipping_hides():
 def test_the_verdict_says_whether_the_peak_falls(mebibytes, phase, text):
     runs = [run(), run()]
     vars(runs[1].ranks[0]).update(peak_bytes=mebibytes << 20, peak_phase=phase)
-    assert text in report.as_json(judge(*runs), runs, 2)["reason"]
+    assert text in report.as_json(judge(*runs), runs, "2")["reason"]
 
 
 @pytest.mark.parametrize("added, is_named", [(100, False), (600, True)])
@@ -140,7 +140,7 @@ def test_the_verdict_says_if_nccl_takes_the_saving(added, is_named):
     runs = [run(), run()]
     runs[0].ranks[0].outside_bytes = 1000 << 20
     vars(runs[1].ranks[0]).update(peak_bytes=512 << 20, outside_bytes=(1000 + added) << 20)
-    result = report.as_json(judge(*runs), runs, 2)
+    result = report.as_json(judge(*runs), runs, "2")
     assert result["saves_memory"]
     assert (f"{added}.0 MiB more are in use outside PyTorch" in result["reason"]) == is_named
 
@@ -151,8 +151,30 @@ def test_a_whole_head_is_not_blamed_for_the_peak_beside_a_split_model(shares, is
     record = runs[1].ranks[0]
     record.peak_bytes *= 2
     record.models = [SplitModel("Linear", True, 6, 0, 1.0, x, [], False) for x in shares]
-    reason = report.as_json(judge(*runs), runs, 2)["reason"]
+    reason = report.as_json(judge(*runs), runs, "2")["reason"]
     assert ("keeps 100% of the activations of Linear" in reason) == is_blamed
+
+
+def test_auto_has_the_batches_of_all_ranks_and_their_lowest_limit():
+    runs = [run(), run()]
+    for each in runs:
+        each.ranks[1] = copy.deepcopy(each.ranks[0])
+    runs[1].ranks[0].auto = [AutoChoices("Net", 2, 3, 2, 900), AutoChoices("Head", 2, 3, 0, None)]
+    runs[1].ranks[1].auto = [AutoChoices("Net", 2, 3, 1, 700)]
+    reason = " ".join(report.text(judge(*runs), runs).split())
+    assert "3 of the 6 batches of Net would run whole; the limit for one rank is 700" in reason
+    assert "none of the 3 batches of Head would run whole; it has found no limit" in reason
+
+
+def test_a_long_result_is_cut_for_the_screen():
+    runs = [run(), run()]
+    for each in runs:
+        each.ranks[0].steps *= 10
+    runs[1].output = "".join(f"SeqsyncWarning: number {n}\n" for n in range(20))
+    screen = report.text(judge(*runs), runs, rest="result.txt")
+    assert len(screen.splitlines()) <= 21 and max(map(len, screen.splitlines())) <= 100
+    assert screen.count("more lines are in result.txt") == 2
+    assert "warning: number 19" in report.text(judge(*runs), runs)
 
 
 def test_float16_may_skip_other_steps():

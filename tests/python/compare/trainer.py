@@ -24,6 +24,7 @@ OPTIONS = sys.argv[1:]
 IS_SPLIT = bool(os.environ.get("SEQSYNC_SPLIT"))
 DEVICE = "cuda" if "cuda" in OPTIONS else "cpu"
 WIDTH = 32
+TOKENS = 1100 if "teacher" in OPTIONS else 64  # A teacher with up to 1,024 always runs whole.
 
 
 def is_planted(fault):
@@ -41,6 +42,15 @@ class Layer(nn.Module):
         dropout = 0.2 if "dropout" in OPTIONS else 0
         mixed = F.scaled_dot_product_attention(q, k, v, dropout_p=dropout)
         return x + self.out(mixed.transpose(1, 2).flatten(2)).tanh()
+
+
+class Teacher(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(Layer(), Layer())
+
+    def forward(self, x):
+        return self.layers(x)
 
 
 def descend(model):
@@ -118,14 +128,18 @@ def train(rank):
     model, backward, step = wrapped(nn.Sequential(Layer(), Layer()).to(DEVICE))
     read_earlier_runs(model, rank)
     encoder = nn.Linear(WIDTH, WIDTH).bfloat16().requires_grad_(False)  # It must not raise a limit.
+    teacher = Teacher().to(DEVICE).requires_grad_(False).eval() if "teacher" in OPTIONS else None
     torch.rand(rank + 1)
-    samples = [torch.randn(1, 64 + 11 * n + 7 * rank, WIDTH) for n in range(10)]
+    samples = [torch.randn(1, TOKENS + 11 * n + 7 * rank, WIDTH) for n in range(10)]
     if is_planted("sample") and rank == 1:
         samples[1] = samples[0]
     if "memory" in OPTIONS and not IS_SPLIT:
         torch.empty(1 << 60, dtype=torch.uint8)
     for number, x in enumerate(DataLoader(samples, batch_size=None), 1):
         x = encoder(x.bfloat16()).float().to(DEVICE)
+        if teacher:
+            with torch.no_grad():
+                x = teacher(x)
         with torch.autocast(DEVICE, torch.bfloat16, enabled="bf16" in OPTIONS):
             loss = (model(x) - x.flip(1)).square().mean()
         backward(2 * loss if is_planted("scale") else loss)

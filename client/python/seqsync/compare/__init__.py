@@ -4,6 +4,7 @@ The command's process imports no PyTorch:
 
     command.py     the options, and the order of the runs
     runs.py        starts one run, and follows it to its end
+    _progress.py   prints how far the runs have come
     _processes.py  finds and ends the processes of a run
     _guard/        keeps a run from harming the files that existed before it
     files.py       finds the files that a run has written, if the guard cannot see them all

@@ -29,8 +29,9 @@ def sentence(plain: CommandRun, split: CommandRun) -> str:
         if after.peak_bytes + added >= _NOTABLE_RATIO * before.peak_bytes:
             text += f", but {size_text(added)} more are in use outside PyTorch, as by NCCL"
         return text
+    subject = "splitting" if after.auto else "the variable"
     return (
-        f"But the variable {'hardly helps' if ratio < 1 else 'does not help'} here: the peak of "
+        f"But {subject} {'hardly helps' if ratio < 1 else 'does not help'} here: the peak of "
         f"memory is {ratio:.2f} times the plain run's. {_cause(before, after)}"
     )
 

@@ -14,16 +14,17 @@ import signal
 import sys
 import tempfile
 import traceback
-from collections import Counter
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-from seqsync.compare import files, measures, report, verdict
-from seqsync.compare.runs import CommandRun, Ending, Runner
+from seqsync.compare import measures, report, verdict
+from seqsync.compare._progress import ProgressLines
+from seqsync.compare.runs import FILE_LIST, CommandRun, Ending, Runner
 from seqsync.compare.verdict import RunVerdict, VerdictKind
 
 _USAGE_STATUS = 64  # argparse's own, 2, means "undecided" here
-_SHOWN_LINES = 15  # of the output of a run that has failed, and of the list of folders
+_SHOWN_LINES = 12  # of the output of a run that has failed
+_FULL_RESULT = "result.txt"  # in the folder of the runs
 
 
 class _Parser(argparse.ArgumentParser):
@@ -35,12 +36,18 @@ class _Parser(argparse.ArgumentParser):
 def _parse(arguments: list[str]) -> argparse.Namespace:
     parser = _Parser(
         prog="seqsync-compare",
-        usage="%(prog)s --split N [OPTION ...] -- COMMAND ...",
+        usage="%(prog)s --split N|auto|auto:N [OPTION ...] -- COMMAND ...",
         description=__doc__,
         epilog="example: seqsync-compare --split 4 -- torchrun --nproc-per-node 4 train.py",
     )
     add = parser.add_argument
-    add("--split", type=int, required=True, metavar="N", help="the value of SEQSYNC_SPLIT")
+    add(
+        "--split",
+        type=str.strip,
+        default=os.environ.get("SEQSYNC_SPLIT", ""),
+        metavar="VALUE",
+        help="N, auto or auto:N (default: SEQSYNC_SPLIT); auto is checked with forced turns",
+    )
     add("--steps", type=int, default=4, metavar="K", help="optimizer steps of a run (default: 4)")
     add("--report", type=Path, metavar="FILE", help="also write the result there, as JSON")
     add(
@@ -62,12 +69,24 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     if options.command[:1] == ["--"]:
         del options.command[0]
-    for name, least in ("split", 2), ("steps", 1), ("timeout", 1):
-        if (value := getattr(options, name)) < least:
-            parser.error(f"--{name} is {value}, but must be at least {least}")
+    if problem := _problem_of_split(options.split):
+        parser.error(problem)
+    for name in "steps", "timeout":
+        if (value := getattr(options, name)) < 1:
+            parser.error(f"--{name} is {value}, but must be at least 1")
     if problem := _problem_of_command(options.command) or _problem_of_report(options.report):
         parser.error(problem)
     return options
+
+
+def _problem_of_split(split: str) -> str | None:
+    if not split:
+        return "give --split, or set SEQSYNC_SPLIT"
+    if not re.fullmatch(r"[0-9]+|auto(:[1-9][0-9]*)?", split):
+        return f"--split is {split!r}, but must be a number of ranks, auto, or auto:N"
+    if split != "auto" and int(split.removeprefix("auto:")) < 2:
+        return f"--split is {split}, but must be at least 2"
+    return None
 
 
 def _problem_of_command(command: list[str]) -> str | None:
@@ -89,33 +108,13 @@ def _problem_of_report(path: Path | None) -> str | None:
     return None if is_writable and not path.is_dir() else f"--report: cannot write to {path}"
 
 
-def _say(text: str) -> None:
-    print(f"seqsync-compare: {text}", file=sys.stderr, flush=True)
-
-
-def _run(runner: Runner, name: str, split: int | None, has_dropout: bool) -> CommandRun:
+def _run(runner: Runner, name: str, split: str | None, has_dropout: bool) -> CommandRun:
     if not has_dropout:
         name += " without dropout"
     run = runner.run(name, split, has_dropout)
-    if run.written and runner.sees_all_writes:
-        _say(f"{name}: has written {files.listed(run.written)}")
-    elif run.written:
-        _say(f"{name}: it or another process has written {files.listed(run.written)}")
-    if run.read:
-        _say(f"{name}: has read {files.listed(run.read)}, which an earlier run had written")
-    if not run.is_complete:
-        _say(f"{name}: {run.ending.value}")
     if run.ending in (Ending.FAILED, Ending.TIMED_OUT):
         print(_cause(run.output), file=sys.stderr, flush=True)
     return run
-
-
-def _list_by_folder(left: list[Path]) -> None:
-    counts = Counter(path.parent for path in left)
-    for folder, count in list(counts.items())[:_SHOWN_LINES]:
-        _say(f"the runs have left {count} new or changed file(s) in {folder}")
-    if len(counts) > _SHOWN_LINES:
-        _say(f"they have also left files in {len(counts) - _SHOWN_LINES} more folders")
 
 
 def _cause(output: str) -> str:
@@ -133,7 +132,7 @@ class _Outcome(NamedTuple):
     judged: list[CommandRun]  # the runs in those three roles on which the verdict rests
 
 
-def _compare(runner: Runner, split: int, has_dropout: bool = True) -> _Outcome:
+def _compare(runner: Runner, split: str, has_dropout: bool = True) -> _Outcome:
     plain = _run(runner, "plain run", None, has_dropout)
     if obstacle := verdict.obstacle_of_plain_run(plain) or _obstacle_of_ranks(plain, split):
         return _Outcome(obstacle, [plain], [plain])
@@ -142,18 +141,26 @@ def _compare(runner: Runner, split: int, has_dropout: bool = True) -> _Outcome:
     if outcome.verdict.needs_second_run:
         outcome = _with_second_run(runner, *runs)
     if outcome.verdict.has_other_masks and has_dropout:
-        _say("dropout draws other masks in the split run, so both runs are repeated without it")
+        runner.progress.say(
+            "the split run has other dropout masks, so both are repeated without dropout"
+        )
         repeated = _compare(runner, split, has_dropout=False)
         if all(run.ending is not Ending.FAILED for run in repeated.judged):
             return repeated._replace(runs=outcome.runs)
     return outcome
 
 
-def _obstacle_of_ranks(plain: CommandRun, split: int) -> RunVerdict | None:
+def _obstacle_of_ranks(plain: CommandRun, split: str) -> RunVerdict | None:
     ranks = measures.world_size(plain)
-    if ranks % split == 0:
+    if split.isdecimal():
+        sizes = [int(split)]
+        demand = "must divide"
+    else:
+        sizes = list(range(2, min(int(split.partition(":")[2] or ranks), ranks) + 1))
+        demand = "allows no group of 2 or more that divides"
+    if not ranks or any(ranks % size == 0 for size in sizes):  # A run without a step shows none.
         return None
-    reason = f"--split is {split}, but must divide the number of the command's ranks, {ranks}"
+    reason = f"--split is {split}, but {demand} the number of the command's ranks, {ranks}"
     if ranks == 1:
         reason += ". Use a launcher"
         if any("accelerate" in x.versions and not x.gpu for x in plain.ranks.values()):
@@ -162,7 +169,7 @@ def _obstacle_of_ranks(plain: CommandRun, split: int) -> RunVerdict | None:
 
 
 def _with_second_run(runner: Runner, plain: CommandRun, split: CommandRun) -> _Outcome:
-    _say("the runs differ, so a second plain run shows how much the command differs by itself")
+    runner.progress.say("the runs differ, so a second plain run shows the command's own variation")
     second = _run(runner, "second plain run", None, plain.has_dropout)
     runs = [plain, split, second]
     outcome = _Outcome(verdict.judge(*runs), runs, runs)
@@ -173,7 +180,9 @@ def _with_second_run(runner: Runner, plain: CommandRun, split: CommandRun) -> _O
     later = verdict.judge(*judged)
     is_undecided = outcome.verdict.kind is VerdictKind.UNDECIDED
     if is_undecided and later.needs_second_run and second.read and verdict.begin_alike(*judged):
-        _say("the first run may have filled a cache, so a third plain run takes its place")
+        runner.progress.say(
+            "the first run may have filled a cache, so a third plain run takes its place"
+        )
         judged.append(_run(runner, "third plain run", None, plain.has_dropout))
         later = verdict.judge(*judged)
     elif later.kind is not VerdictKind.SAME and not (is_undecided and later.has_other_masks):
@@ -191,7 +200,7 @@ def main() -> int:
     try:
         return _main(_parse(sys.argv[1:]))
     except OSError as error:  # such as a script without its first line
-        _say(f"error: {error}")
+        ProgressLines().say(f"error: {error}")
     except Exception:
         traceback.print_exc()
     return VerdictKind.UNDECIDED
@@ -201,22 +210,27 @@ def _main(options: argparse.Namespace) -> int:
     for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
         if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, _exit_on)
-    _say(f"runs the command at least twice, and ends each run after {options.steps} steps")
     folder = Path(tempfile.mkdtemp(prefix="seqsync-compare-"))
+    progress = ProgressLines()
+    progress.say(f"runs the command at least twice; its output goes to {folder}")
     runner = Runner(
-        options.command, options.steps, options.timeout, folder, _say, options.overwrite
+        options.command, options.steps, options.timeout, folder, progress, options.overwrite
     )
     keeps_output = False
     try:
         result, runs, judged = _compare(runner, options.split)
-        keeps_output = result.kind is not VerdictKind.SAME or runner.holds_files
+        keeps_output = result.kind is not VerdictKind.SAME
+        text = report.text(result, runs, judged, rest=_FULL_RESULT)
+        if (full := report.text(result, runs, judged)) != text:
+            (folder / _FULL_RESULT).write_text(full + "\n")
     finally:
-        if not keeps_output and not runner.holds_files:
+        runner.summarize_files()
+        lists = [name for name in (FILE_LIST, _FULL_RESULT) if (folder / name).exists()]
+        if keeps_output or lists or runner.holds_files:
+            progress.say(f"see {', '.join([*lists, '*/output.txt'])} in {folder}")
+        else:
             shutil.rmtree(folder, ignore_errors=True)
-    _list_by_folder(runner.left_files())
-    if keeps_output:
-        _say(f"the output of each run is in {folder}/*/output.txt")
-    print(f"\n{report.text(result, runs, judged)}")
+    print(f"\n{text}")
     if options.report:
         contents = report.as_json(result, runs, options.split, judged)
         options.report.write_text(json.dumps(contents, indent=1) + "\n")

@@ -16,7 +16,6 @@ from pathlib import Path
 _CONFIGURATIONS = ".yaml", ".yml", ".json", ".toml", ".sh"
 _CONFIGURATION_BYTES_MAX = 1 << 16
 _ENTRIES_MAX = 20_000  # that are looked at below each folder, which may hold a data set
-_LISTED_MAX = 5
 
 
 def named_folders(command: Sequence[str]) -> list[Path]:
@@ -65,8 +64,10 @@ def _changed_below(top: Path, seconds: float) -> Iterator[Path]:
                     yield Path(entry.path)
 
 
-def listed(paths: Sequence[Path]) -> str:
-    here = Path.cwd()
-    names = [str(x.relative_to(here) if x.is_relative_to(here) else x) for x in paths]
-    more = f" and {len(names) - _LISTED_MAX} more" if len(names) > _LISTED_MAX else ""
-    return ", ".join(names[:_LISTED_MAX]) + more
+def shown(path: Path) -> str:
+    return str(path.relative_to(Path.cwd()) if Path.cwd() in path.parents else path)
+
+
+def first_of(paths: Sequence[Path]) -> str:
+    others = len(set(paths)) - 1
+    return shown(paths[0]) + (f" and {others} more" if others else "")

@@ -7,7 +7,7 @@ import statistics
 from dataclasses import dataclass
 
 from seqsync._messages import format_size
-from seqsync.compare.records import Projection, SplitModel
+from seqsync.compare.records import AutoChoices, Projection, SplitModel
 from seqsync.compare.runs import CommandRun
 
 PRECISIONS = "bfloat16", "float16", "tf32", "float32"  # from the lowest
@@ -121,6 +121,19 @@ def models_of(run: CommandRun) -> list[SplitModel]:
     lists = [record.models for record in run.ranks.values()]
     lists.sort(key=lambda models: -sum(x.activation_share or 0 for x in models))
     return max(lists, key=lambda models: sum(x.split_batches for x in models), default=[])
+
+
+def auto_choices(run: CommandRun) -> list[AutoChoices]:
+    """Returns for each class of models the batches of all ranks, and the lowest limit."""
+    of_ranks = [model for record in run.ranks.values() for model in record.auto]
+    totals = []
+    for name in sorted({x.name for x in of_ranks}):
+        parts = [x for x in of_ranks if x.name == name]
+        batches = sum(x.batches for x in parts)
+        fitting = sum(x.fitting_batches for x in parts)
+        limit = min((x.most_tokens for x in parts if x.most_tokens is not None), default=None)
+        totals.append(AutoChoices(name, parts[0].ranks, batches, fitting, limit))
+    return totals
 
 
 def has_other_masks(run: CommandRun) -> bool:

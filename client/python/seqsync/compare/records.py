@@ -60,6 +60,16 @@ class SplitModel:
     has_other_masks: bool  # of dropout
 
 
+class AutoChoices(NamedTuple):
+    """What `auto` would do with the training batches of a model, if no turn were forced."""
+
+    name: str
+    ranks: int  # of the largest group
+    batches: int
+    fitting_batches: int  # that may run whole
+    most_tokens: int | None  # that fit one rank
+
+
 class PeakPhase:
     """Says when a rank has reached its peak of memory, in the words of the verdict."""
 
@@ -91,6 +101,8 @@ class RankRecord:
     forward_bytes: int = 0  # in use when a backward pass begins
     resting_bytes: int = 0  # in use after a step
     outside_bytes: int = 0  # of its GPU, that CUDA, NCCL and other processes have after a step
+    auto: list[AutoChoices] = field(default_factory=list)
+    has_whole_inference: bool = False  # a call without gradients, longer than a prompt, has fitted
 
     def write(self, folder: str) -> None:
         """Renames the file into place, since the command reads it at any time."""
@@ -106,6 +118,7 @@ def read_all(folder: Path) -> dict[int, RankRecord]:
         fields = json.loads(path.read_text())
         fields["steps"] = [StepOfRank(**step) for step in fields["steps"]]
         fields["models"] = [SplitModel(**model) for model in fields["models"]]
+        fields["auto"] = [AutoChoices(*model) for model in fields.get("auto", [])]
         records.append(RankRecord(**fields))
     return {record.rank: record for record in sorted(records, key=lambda x: x.rank)}
 

@@ -12,29 +12,54 @@ from typing import Any
 import seqsync
 from seqsync.compare import _benefit, _tensors, files, measures
 from seqsync.compare.measures import StepOfRun, difference, size_text
-from seqsync.compare.records import SplitModel
+from seqsync.compare.records import AutoChoices, SplitModel
 from seqsync.compare.runs import CommandRun
 from seqsync.compare.verdict import ROUNDING, RunVerdict, VerdictKind, begin_alike, rates_text
 
 _WIDTH = 100
-_WARNINGS_MAX = 3
+_STEP_LINES = 6  # on the screen, with the table's head and foot
+_DETAIL_LINES = 5
 
 
-def text(verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[CommandRun] = ()) -> str:
+def text(
+    verdict: RunVerdict,
+    runs: Sequence[CommandRun],
+    judged: Sequence[CommandRun] = (),
+    rest: str = "",
+) -> str:
     """`runs` has the plain run, and then any split run and second plain run.
 
     `judged` has the runs in these roles on which the verdict rests, if they are other ones.
+    If `rest` names a file with the full text, long parts are cut to fit on a screen.
     """
     judged = judged or runs
     parts = []
     if len(judged) > 1:
         costs = _cost_table(*_measured(runs, judged))
-        parts = [_step_table(judged), costs, list(_split_lines(judged[1]))]
+        steps = _cut(_step_table(judged), _STEP_LINES, rest)
+        details = _cut(list(_split_lines(judged[1])), _DETAIL_LINES, rest)
+        parts = [steps, costs + details]
     reason = f"{verdict.kind.name}: {_reason(verdict, runs, judged)}."
-    parts.append(textwrap.wrap(reason, _WIDTH, break_long_words=False, break_on_hyphens=False))
+    parts.append(_wrapped(reason))
     if verdict.files:
-        parts[-1].append(f"  {files.listed(verdict.files)}")
+        parts[-1].append(f"  {files.first_of(verdict.files)}")
+    if models := measures.auto_choices(_measured(runs, judged)[-1]):
+        sentences = [
+            "The peak and the time are those of forced turns",
+            *map(_auto_sentence, models),
+        ]
+        parts[-1] += _wrapped(". ".join(sentences) + ".")
     return "\n\n".join("\n".join(lines) for lines in parts if lines)
+
+
+def _wrapped(text: str) -> list[str]:
+    return textwrap.wrap(text, _WIDTH, break_long_words=False, break_on_hyphens=False)
+
+
+def _cut(lines: list[str], most: int, rest: str) -> list[str]:
+    if not rest or len(lines) <= most:
+        return lines
+    return [*lines[: most - 1], f"... {len(lines) - most + 1} more lines are in {rest}"]
 
 
 def _measured(runs: Sequence[CommandRun], judged: Sequence[CommandRun]) -> Sequence[CommandRun]:
@@ -60,15 +85,27 @@ def _reason(verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[Co
     if verdict.kind is VerdictKind.SAME:
         sentences.append(_benefit.sentence(*_measured(runs, judged)))
         sentences.append(
-            "Only these training steps were compared: not validation, sampling or checkpoints, nor "
-            "longer batches that come later"
+            "Only these steps were compared: not validation, sampling, checkpoints or later batches"
         )
+        if any(record.has_whole_inference for record in judged[1].ranks.values()):
+            sentences.append(
+                "Calls without gradients could run whole; SEQSYNC_SPLIT_ABOVE=0 splits them too"
+            )
     return ". ".join(sentences)
 
 
-def _aligned(rows: list[list[str]]) -> list[str]:
+def _auto_sentence(model: AutoChoices) -> str:
+    """The daemon may also split a batch that fits, if the other ranks would wait for it."""
+    count = f"up to {model.fitting_batches}" if model.fitting_batches else "none"
+    text = f"With auto, {count} of the {model.batches} batches of {model.name} would run whole"
+    if model.most_tokens is None:
+        return f"{text}; it has found no limit in these steps"
+    return f"{text}; the limit for one rank is {model.most_tokens} tokens"
+
+
+def _aligned(rows: list[list[str]], gap: str = "   ") -> list[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["   ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    return [gap.join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
 
 def _step_table(runs: Sequence[CommandRun]) -> list[str]:
@@ -76,6 +113,7 @@ def _step_table(runs: Sequence[CommandRun]) -> list[str]:
     rows = [["step", "learning rate", "samples", "gradient differs by", "weight change differs by"]]
     rows[0].append("worst tensor")
     tensors = _tensors.TensorComparison(*runs[:2])
+    worst_of_steps = []
     for index, (a, b) in enumerate(zip(plain, split, strict=False)):
         rates = rates_text(a)
         if not measures.have_equal_rates(a, b):
@@ -91,9 +129,13 @@ def _step_table(runs: Sequence[CommandRun]) -> list[str]:
         if not any(a.change) and not any(b.change):
             change = "no change"
         worst = tensors.worst(index)
-        tensor = f"{worst.difference:.1e} {worst.name}" if worst and worst.difference else "-"
+        tensor = "-"
+        if worst and worst.difference:
+            tensor = f"{worst.difference:.1e}"
+            worst_of_steps.append((worst.difference, f"{worst.name}, in step {index + 1}"))
         rows.append([str(index + 1), rates, _samples_text(a, b), gradient, change, tensor])
-    return _aligned(rows) if len(rows) > 1 else []
+    foot = [f"worst tensor: {max(worst_of_steps)[1]}"] if worst_of_steps else []
+    return _aligned(rows, gap="  ") + foot if len(rows) > 1 else []
 
 
 def _is_hidden_by_clipping(plain: StepOfRun, split: StepOfRun) -> bool:
@@ -125,28 +167,36 @@ def _cost_table(plain: CommandRun, split: CommandRun) -> list[str]:
     rows = [row(f"peak {device} memory of the fullest rank", measures.peak_bytes, size_text)]
     if device == "GPU":
         rows.append(row("GPU memory outside PyTorch", measures.outside_bytes, size_text))
-    rows.append(row("time of a step", measures.step_seconds, "{:.3g} s".format))
-    return _aligned([["", "plain", "split", "ratio"], *rows])
+    timed = split.steps - 1
+    name = f"time of a step ({timed} timed)" if timed else "time of a step"
+    rows.append(row(name, measures.step_seconds, "{:.3g} s".format))
+    heading = "forced turns" if measures.auto_choices(split) else "split"
+    return _aligned([["", "plain", heading, "ratio"], *rows])
 
 
 def _split_lines(split: CommandRun) -> Iterator[str]:
-    for model in measures.models_of(split):
+    """Yields the most important lines first."""
+    models = sorted(measures.models_of(split), key=lambda model: not model.is_trained)
+    for model in models:
         batches = model.split_batches + model.whole_batches
         line = f"{model.name}: {model.split_batches} of {batches} batches were split"
+        if model.split_batches and not model.is_trained:  # Nothing counts all of its whole calls.
+            line = f"{model.name}: {model.split_batches} batches without gradients were split"
         if model.split_batches:
             line += f", with {model.flops_share:.0%} of the FLOPs"
         if model.split_batches and model.activation_share is not None:
             line += f"; a rank keeps {model.activation_share:.0%} of the activations"
         yield line
-        for operator, source, count in model.gathers:
-            yield f"  gathered {size_text(count)} for {operator} at {os.path.basename(source)}"
-    warnings = dict.fromkeys(re.findall(r"SeqsyncWarning: (.*)", split.output))
-    for warning in list(warnings)[:_WARNINGS_MAX]:
+    for warning in dict.fromkeys(re.findall(r"SeqsyncWarning: (.*)", split.output)):
         yield from textwrap.wrap(f"warning: {warning}", _WIDTH, subsequent_indent="  ")
+    for model in models:
+        for operator, source, count in model.gathers:
+            place = os.path.basename(source)
+            yield f"{model.name} gathered {size_text(count)} for {operator} at {place}"
 
 
 def as_json(
-    verdict: RunVerdict, runs: Sequence[CommandRun], split: int, judged: Sequence[CommandRun] = ()
+    verdict: RunVerdict, runs: Sequence[CommandRun], split: str, judged: Sequence[CommandRun] = ()
 ) -> dict[str, Any]:
     """Users send this to others. So it has neither the command, nor its output, nor any path."""
     judged = judged or runs
@@ -159,7 +209,7 @@ def as_json(
         "reason": _reason(verdict, runs, judged),
         "saves_memory": _benefit.saves_memory(*_measured(runs, judged)) if split_run else None,
         "rounding_precision": measures.rounding_precision(*judged) if records else None,
-        "split": split,
+        **_split_json(split, _measured(runs, judged)[-1]),
         "ranks": len(ranks),
         "versions": {"seqsync": seqsync.__version__, **versions},
         "gpus": [record.gpu for record in ranks if record.gpu],
@@ -168,6 +218,15 @@ def as_json(
         "judged_runs": [_run_json(run, judged[0]) for run in judged],
         "models": list(map(_model_json, measures.models_of(split_run) if split_run else [])),
     }
+
+
+def _split_json(split: str, run: CommandRun) -> dict[str, Any]:
+    """The key "split" is always the number of ranks that share a batch."""
+    if split.isdecimal():
+        return {"split": int(split), "auto": None}
+    models = measures.auto_choices(run)
+    auto = {"value": split, "models": [model._asdict() for model in models]}
+    return {"split": max((model.ranks for model in models), default=1), "auto": auto}
 
 
 def _run_json(run: CommandRun, plain: CommandRun) -> dict[str, Any]:

@@ -8,7 +8,7 @@ import os
 import re
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -18,7 +18,10 @@ from seqsync.compare._guard import reads
 from seqsync.compare._guard.copies import Copies
 from seqsync.compare._guard.guard import Created, Guard, Refusal
 from seqsync.compare._guard.saves import SaveWatch, written_mebibytes
+from seqsync.compare._progress import ProgressLines
 from seqsync.compare.records import ProbeRequest, RankRecord, TensorsOfUpdate, Update
+
+FILE_LIST = "files.txt"  # in the folder of the runs
 
 _POLL_SECONDS = 0.2
 _NOTICE_SECONDS = 60  # between two lines of progress
@@ -49,7 +52,6 @@ class CommandRun:
     tensors: dict[Update, TensorsOfUpdate] = field(default_factory=dict)
     has_probe: bool = False  # a Python with seqsync has imported PyTorch
     has_dropout: bool = True  # or else the probe has turned it off
-    written: list[Path] = field(default_factory=list)  # and left
     read: list[Path] = field(default_factory=list)  # of the files that earlier runs have written
     found: list[Path] = field(default_factory=list)  # those files, which were there at its start
     refusal: Refusal | None = None
@@ -70,14 +72,16 @@ class Runner:
     steps: int
     timeout: float  # seconds without a new step
     folder: Path
-    say: Callable[[str], None]
+    progress: ProgressLines
     overwritable: Sequence[Path] = ()  # the root folder turns the guard off
     holds_files: bool = False  # `folder` has the only copy of some file of the user's
     _lacks_seccomp: bool = False
     _created: Created = field(default_factory=Created)
     _written: list[Path] = field(default_factory=list)
+    _restored: list[Path] = field(default_factory=list)
+    _changed: list[Path] = field(default_factory=list)  # and not restored
 
-    def run(self, name: str, split: int | None, has_dropout: bool = True) -> CommandRun:
+    def run(self, name: str, split: str | None, has_dropout: bool = True) -> CommandRun:
         """Runs the command with SEQSYNC_SPLIT set to `split`, or without seqsync's variables."""
         folder = self.folder / name.replace(" ", "-")
         folder.mkdir()
@@ -85,7 +89,7 @@ class Runner:
         guard = Guard(folder, self._created, self.overwritable)
         kills_before = _kills_for_memory()
         started = time.time()
-        self.say(f"{name}: starting; its output goes to {folder / 'output.txt'}")
+        self.progress.status(f"{name}: starting")
         found = self.left_files()
         with reads.watching(found) as read:
             ending = self._run_to_end(name, folder, _environment(request, split), guard)
@@ -96,14 +100,35 @@ class Runner:
         run.has_dropout = has_dropout
         run.read = read
         run.found = found
-        run.written = self._written_files(guard, started)
-        self._written += run.written
+        written = self._written_files(guard, started)
+        self._written += written
+        writer = name if self.sees_all_writes else f"{name} or another process"
+        self._list(f"The {writer} has written", written)
+        self._list(f"The {name} has read these files of earlier runs", read)
         was_killed = _kills_for_memory() > kills_before
         if ending is Ending.REFUSED:
             run.refusal = guard.refusals[0]
         elif not run.is_complete and (was_killed or _OUT_OF_MEMORY.search(run.output)):
             run.ending = Ending.OUT_OF_MEMORY
+        ended = "" if run.is_complete else f"{run.ending.value} after "
+        seconds = time.time() - started
+        self.progress.say(f"{name}: {ended}{run.steps} of {self.steps} steps in {seconds:.0f} s")
         return run
+
+    def _list(self, heading: str, paths: Sequence[Path]) -> None:
+        if paths:
+            with (self.folder / FILE_LIST).open("a", errors="surrogateescape") as file:
+                print(f"{heading}:", *map(files.shown, paths), sep="\n  ", file=file)
+
+    def summarize_files(self) -> None:
+        say = self.progress.say
+        if left := self.left_files():
+            folders = files.first_of([path.parent for path in left])
+            say(f"the runs have left {len(left)} new or changed file(s) in the folder {folders}")
+        if self._restored:
+            say(f"the runs replaced or removed {files.first_of(self._restored)}; all are back now")
+        if self._changed:
+            say(f"the runs have changed {files.first_of(self._changed)}; the old contents are kept")
 
     def left_files(self) -> list[Path]:
         """Returns the files that the runs so far have written, and that still exist."""
@@ -134,7 +159,7 @@ class Runner:
             process = guard.start(launch) if self.is_guarded else launch({})
         if guard.seccomp_error and not self._lacks_seccomp:
             self._lacks_seccomp = True
-            self.say(
+            self.progress.say(
                 "this system lacks the seccomp notifications of Linux 5.5 "
                 f"({guard.seccomp_error.strerror}). Your files are protected from Python code, "
                 "torch.save and safetensors, but not from other native code or programs such as rm"
@@ -152,7 +177,8 @@ class Runner:
             ending = self._follow(name, process, folder, guard, saves)
             stopped = [x.pid for x in records.read_all(folder).values() if x.has_stopped]
             if still_open := saves.wait(stopped, self.timeout):
-                self.say(f"{name}: is ended while it still has {files.listed(still_open)} open")
+                self.progress.say(f"{name}: is ended with {files.first_of(still_open)} still open")
+                self._list(f"The {name} was ended with these files open", still_open)
             return Ending.REFUSED if guard.refusals else ending
         finally:
             with _processes.uninterrupted():
@@ -164,13 +190,13 @@ class Runner:
 
     def _restore(self, name: str, copies: Copies) -> None:
         self.holds_files |= bool(copies.changed())
-        if restored := copies.restore():
-            self.say(f"{name}: has replaced or removed {files.listed(restored)}; all are back now")
-        if copies.new_files.exists():
-            self.say(f"{name}: what it had written in their place is in {copies.new_files}")
-        if changed := copies.changed():
-            place = f"the old contents are in {copies.old_files}"
-            self.say(f"{name}: has changed {files.listed(changed)}; {place}")
+        restored = copies.restore()
+        changed = copies.changed()
+        self._restored += restored
+        self._changed += changed
+        own = f"; its own versions are in {copies.new_files}" if copies.new_files.exists() else ""
+        self._list(f"The {name} has replaced or removed these, which are back{own}", restored)
+        self._list(f"The {name} has changed these, whose copies are in {copies.old_files}", changed)
 
     def _written_files(self, guard: Guard, started: float) -> list[Path]:
         """Returns those in the working folder and in named folders first."""
@@ -199,10 +225,14 @@ class Runner:
             ranks = records.read_all(folder)
             now = time.monotonic()
             for number in range(shown + 1, _steps_of(ranks) + 1):
-                self.say(f"{name}: step {number} of {self.steps} after {now - started:.0f} s")
+                self.progress.status(
+                    f"{name}: step {number} of {self.steps} after {now - started:.0f} s"
+                )
                 shown, last_step = number, now
             if now > max(last_step, last_notice) + _NOTICE_SECONDS:
-                self.say(f"{name}: {_waiting_text(folder, shown)} after {now - started:.0f} s")
+                self.progress.status(
+                    f"{name}: {_waiting_text(folder, shown)} after {now - started:.0f} s"
+                )
                 last_notice = now
             previous = activity
             activity = ranks, [written_mebibytes(record.pid) for record in ranks.values()]
@@ -244,13 +274,13 @@ def _steps_of(ranks: dict[int, RankRecord]) -> int:
     return max((len(record.steps) for record in ranks.values()), default=0)
 
 
-def _environment(request: ProbeRequest, split: int | None) -> dict[str, str]:
+def _environment(request: ProbeRequest, split: str | None) -> dict[str, str]:
     environment = {"PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1", **os.environ}
     environment[records.REQUEST_VARIABLE] = request.encoded()
     for name in "SEQSYNC_SPLIT", "SEQSYNC_CP_SIZE", "SEQSYNC_VERIFY":
         environment.pop(name, None)
     if split:
-        environment["SEQSYNC_SPLIT"] = str(split)
+        environment["SEQSYNC_SPLIT"] = split
     else:
         for name in _option_variables.values():
             environment.pop(name, None)

@@ -7,6 +7,7 @@ imports `seqsync.torch`.
     projection.py  reduces weights and gradients to a few numbers
     checksums.py   reduces a batch to one number
     facts.py       precision, versions, and what seqsync has split
+    _fits.py       which calls fit whole; it forces their turns under `auto`
     _names.py      the name of each tensor of an optimizer
     _graphs.py     the types and weights in the autograd graphs
     _memory.py     the peak of memory, and when it is reached

@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from seqsync import _patches
 from seqsync._patching import after_import, patched
 from seqsync.compare.probe import _memory, facts
+from seqsync.compare.probe._fits import FitWatch
 from seqsync.compare.probe._graphs import Graphs
 from seqsync.compare.probe._names import TensorNames
 from seqsync.compare.probe.checksums import checksum
@@ -66,6 +67,7 @@ class StepRecorder:
         self._updates = 0  # so far, which seeds the projections
         self._before: _BeforeUpdate | None = None
         self._names = TensorNames()
+        self._fits = FitWatch()
         # The graph of a split call shows only this rank's turn, so the plain run alone reads them.
         self._graphs = None if os.environ.get("SEQSYNC_SPLIT") else Graphs()
         self._has_begun_training = False
@@ -84,6 +86,7 @@ class StepRecorder:
         if self._graphs:
             _patches.reductions(self._reduce)
         after_import("seqsync.torch._transport.gpu_links", _leave_out_probe_of_links)
+        after_import("seqsync.torch._split.calls.fitting", self._fits.install)
         _patches.accelerate_optimizer.wrap(self._new_optimizer_of_accelerate)
         _patches.accelerate_loaders.wrap(self._outer_batches)
         _patches.sharded_norms.wrap(self._clip_of_fsdp1, self._step_of_deepspeed)
@@ -297,6 +300,7 @@ class StepRecorder:
             step.seconds += now - self._last_update_end
             facts.update_peak(record)
             facts.update_split(record)
+            self._fits.write_to(record)
             self._update_precision(record, before.trained)
             record.write(self._request.folder)
         self._updates += 1

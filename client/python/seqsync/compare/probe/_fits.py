@@ -1,0 +1,56 @@
+"""Notes which calls fit whole, and under `auto` gives them a turn all the same.
+
+SEQSYNC_SPLIT_ABOVE=0 would replace the user's own limit. It would also split prompts, which `auto`
+never does, and their encoder's precision would then widen the limits of the verdict.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+import torch
+
+from seqsync.compare.records import AutoChoices, RankRecord
+
+
+class FitWatch:
+    def __init__(self) -> None:
+        # For each model, whether its training calls fit, by their number among its planned calls
+        self._fits: weakref.WeakKeyDictionary[Any, dict[int, bool]] = weakref.WeakKeyDictionary()
+        self._has_whole_inference = False
+
+    def install(self, fitting: Any) -> None:
+        original = fitting.fit
+
+        def fit(model: Any, *args: Any, **kwargs: Any) -> Any:
+            found = original(model, *args, **kwargs)
+            has_gradients = torch.is_grad_enabled()
+            fits = self._fits.setdefault(model, {})
+            fits.pop(model.planned_calls, None)  # That call has not come to a plan.
+            if has_gradients:
+                fits[model.planned_calls] = found.fits_whole
+            elif found.tokens <= fitting.PROMPT_TOKENS:
+                return found
+            if model.run.is_auto:
+                return fitting.Fit(found.tokens, False)
+            self._has_whole_inference |= found.fits_whole and not has_gradients
+            return found
+
+        fitting.fit = fit
+
+    def write_to(self, record: RankRecord) -> None:
+        record.has_whole_inference = self._has_whole_inference
+        record.auto = []
+        for model, fits in list(self._fits.items()):
+            planned = [fit for number, fit in fits.items() if number < model.planned_calls]
+            if planned and model.run.is_auto:
+                name = type(model.module).__name__
+                choices = name, model.run.size(), len(planned), sum(planned), _limit_of(model)
+                record.auto.append(AutoChoices(*choices))
+
+
+def _limit_of(model: Any) -> int | None:
+    threshold: int | None = model.run.threshold()
+    found = min(model.short_calls.most_tokens.values(), default=None)
+    return found if threshold is None else threshold
