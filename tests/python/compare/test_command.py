@@ -103,6 +103,14 @@ def test_auto_is_checked_on_batches_that_fit(start, finish, place, split, option
 
 @pytest.mark.slow
 @pytest.mark.thorough
+def test_auto_finds_its_limit_on_gpus(start, finish, place):
+    place.environment["CUDA_VISIBLE_DEVICES"] = "0,1"
+    output = finish(start(*TORCHRUN, TRAINER, "cuda", under=[MOCK_GPUS], split="auto"), 0)
+    assert re.search(r"6 of 6 batches were split.* up to 4 of the 6 .* is \d+ tokens", output)
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
 def test_auto_reports_by_the_users_own_limit(start, finish, place):
     place.environment["SEQSYNC_SPLIT_ABOVE"] = "80"
     output = finish(start(sys.executable, TRAINER, split="auto"), 0)
