@@ -282,7 +282,7 @@ def assert_same(actual, plain, loop, wrapper, size):
         name,
         actual.warnings,
     )
-    if "tokens" in plain.probes and not getattr(loop, "whole", False):
+    if isinstance(size, int) and "tokens" in plain.probes and not getattr(loop, "whole", False):
         share = actual.probes["own tokens"] / actual.probes["tokens"]
         assert share < 1 / size + 0.15, f"{name}: this rank has had {share:.0%} of the tokens"
 

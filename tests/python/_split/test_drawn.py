@@ -13,6 +13,7 @@ from turns.support import launch as launch
 from turns.support import with_deepspeed as with_deepspeed
 from versions import has
 
+from _split.auto.support import compare_in_drawn_memory
 from _split.short import threshold
 from _split.support import WIDTH, Net, compare, error
 
@@ -165,3 +166,22 @@ def test_drawn_loops(launch, workers, size, count):
 @pytest.mark.xdist_group("frameworks")
 def test_drawn_loops_with_zero(launch, with_deepspeed):
     launch(compare, 2, drawn(seeds_from(0, 5), ("ZeRO-1", "ZeRO-2", "ZeRO-3")))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "wrappers",
+    [
+        WRAPPERS,
+        pytest.param(("ZeRO-1", "ZeRO-2", "ZeRO-3"), marks=pytest.mark.xdist_group("frameworks")),
+    ],
+    ids=["pytorch", "zero"],
+)
+def test_drawn_loops_in_drawn_memory(request, launch, wrappers):
+    if "ZeRO-1" in wrappers:
+        request.getfixturevalue("with_deepspeed")
+    cases = drawn(seeds_from(500, 6), wrappers)
+    for _, script in cases:
+        script.threshold = ""
+    for sizes in launch(compare_in_drawn_memory, cases, workers=4):
+        assert set(sizes) == {1, 2, 4}

@@ -25,6 +25,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from turns.support import launch as launch
 from turns.support import with_deepspeed as with_deepspeed
 
+from _split.auto.support import compare_in_drawn_memory
 from _split.support import PROBES, Net, compare, error
 from _split.test_drawn import seeds_from
 from _split.test_late_uses import MIXED, norm_of
@@ -168,3 +169,13 @@ def test_a_job_with_late_events(request, launch, wrapper, workers):
     for split, plain, _ in runs:
         print(f"\n{wrapper} on {workers} ranks, split: {by_quarter(split['costs'])}")
         print(f"{wrapper} on {workers} ranks, plain: {by_quarter(plain['costs'])}")
+
+
+@pytest.mark.parametrize("wrapper, workers", [case(x, 4) for x in EVENTS])
+def test_late_events_in_drawn_memory(request, launch, wrapper, workers):
+    if wrapper.startswith("ZeRO"):
+        request.getfixturevalue("with_deepspeed")
+    steps = int(os.environ.get("SEQSYNC_TEST_STEPS", 30))
+    cases = [(wrapper, Soak(seed, steps)) for seed in seeds_from(workers, 1)]
+    for sizes in launch(compare_in_drawn_memory, cases, workers=workers):
+        assert set(sizes) == {1, 2, 4}

@@ -22,6 +22,7 @@ VALUES_WITH_VARIABLE = VALUES | {
     "wrapper": ["ddp", "fsdp2", "zero2", "zero3"],
     "transport": ["auto"],
 }
+VALUES_WITH_AUTO = VALUES_WITH_VARIABLE | {"mode": ["auto"]}
 # DeepSpeed turns off an autocast around its engine, and decides itself when to reduce.
 IMPOSSIBLE = [
     {("wrapper", zero), other}
@@ -59,12 +60,12 @@ class Combination:
 
     @property
     def ranks(self):
-        return 4 if self.mode == "cp_size" else 2
+        return 4 if self.mode in ("cp_size", "auto") else 2
 
     @property
     def data_parallel_size(self):
         """The number of different batches that the ranks have at a time."""
-        return 1 if self.mode == "parallelize" else 2
+        return {"parallelize": 1, "auto": 4}.get(self.mode, 2)
 
     @property
     def micro_batches(self):

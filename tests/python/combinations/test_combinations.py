@@ -8,6 +8,7 @@ import dataclasses
 import os
 
 import pytest
+from _split.auto.support import chosen_sizes
 from turns.support import launch as launch
 from turns.support import with_deepspeed as with_deepspeed
 from versions import needs
@@ -24,6 +25,7 @@ SEEDS = [
 ]  # fmt: skip
 # These cover every value under SEQSYNC_SPLIT, and have lines there too.
 SEEDS_WITH_VARIABLE = [1016, 1045, 1084, 1106, 1218, 1320, 1455, 1584, 1905, 1958]
+SEEDS_WITH_AUTO = [2001, 2003, 2013, 2024]
 
 
 def cases(seeds, table):
@@ -43,10 +45,11 @@ def train_and_compare(combination):
     warning = contextlib.nullcontext()
     if combination.stays_whole:
         warning = pytest.warns(seqsync.SeqsyncWarning, match=combination.stays_whole)
-    with warning:
+    with warning, chosen_sizes() as sizes:
         module, wrapper = training.prepare(combination)
         result = training.train_ranks(combination, module, wrapper)
     training.assert_as_in_one_process(combination, result)
+    assert combination.mode != "auto" or set(sizes) == {1, 2, 4}, sizes
     report = seqsync.torch.explain(module)
     assert (report.split_calls == 0) == bool(combination.stays_whole), str(report)
 
@@ -54,7 +57,11 @@ def train_and_compare(combination):
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     "combination",
-    [*cases(SEEDS, drawing.VALUES), *cases(SEEDS_WITH_VARIABLE, drawing.VALUES_WITH_VARIABLE)],
+    [
+        *cases(SEEDS, drawing.VALUES),
+        *cases(SEEDS_WITH_VARIABLE, drawing.VALUES_WITH_VARIABLE),
+        *cases(SEEDS_WITH_AUTO, drawing.VALUES_WITH_AUTO),
+    ],
 )
 def test_a_combination_trains_as_one_process(request, launch, combination):
     if combination.has_zero:
@@ -68,9 +75,16 @@ def test_the_seeds_cover_every_pair_of_values():
     assert drawing.possible_pairs() - covered == set()
 
 
-def test_the_seeds_with_the_variable_cover_every_value():
-    table = drawing.VALUES_WITH_VARIABLE
-    drawn = [drawing.draw(seed, table) for seed in SEEDS_WITH_VARIABLE]
+@pytest.mark.parametrize(
+    "seeds, table",
+    [
+        (SEEDS_WITH_VARIABLE, drawing.VALUES_WITH_VARIABLE),
+        (SEEDS_WITH_AUTO, drawing.VALUES_WITH_AUTO),
+    ],
+    ids=["size", "auto"],
+)
+def test_the_seeds_with_the_variable_cover_every_value(seeds, table):
+    drawn = [drawing.draw(seed, table) for seed in seeds]
     for name, values in table.items():
         assert {getattr(combination, name) for combination in drawn} == set(values)
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 from _models.test_separate import BOTH, FIRST, SECOND, force
+from _split.auto.support import nothing_fits_whole
 from torch.utils import checkpoint
 from turns.support import set_variable
 
@@ -92,9 +93,12 @@ def seqsync_options(combination):
 
 def prepare(combination):
     """Returns the module and its wrapper."""
-    if combination.mode == "variable":
+    if combination.mode in ("variable", "auto"):
         os.environ["SEQSYNC_KEEP_ATTENTION"] = str(int(combination.keep_attention))
         os.environ["SEQSYNC_TILE_TOKENS"] = str(combination.tile_tokens or "")
+    if combination.mode == "auto":
+        set_variable("auto")
+    if combination.mode == "variable":
         os.environ["SEQSYNC_SPLIT_ABOVE"] = "0"  # so that each batch gets a turn
         set_variable(combination.ranks)
     family, module = MODELS[combination.model], build(combination)
@@ -103,7 +107,7 @@ def prepare(combination):
     if combination.compiler != "none":
         for layer in family.layers(module):
             layer.compile(backend=combination.compiler)
-    if combination.mode not in ("turns", "variable"):
+    if combination.mode not in ("turns", "variable", "auto"):
         seqsync.torch.parallelize(module, **seqsync_options(combination))
     return module, wrappers.wrap(combination, module, family.layers(module))
 
@@ -122,7 +126,9 @@ def train_ranks(combination, module, wrapper):
                 batches = seqsync.torch.turns(wrapper.model, batches[0], **options)
             is_last = micro_batch == combination.micro_batches - 1
             syncs = is_last or combination.accumulation == "synced"
-            with contextlib.nullcontext() if syncs else wrapper.no_sync():
+            # `auto` begins on the largest group, then takes pairs, and then finds that all fit.
+            memory = nothing_fits_whole() if step == 1 else contextlib.nullcontext()
+            with memory, contextlib.nullcontext() if syncs else wrapper.no_sync():
                 for position, batch in batches:
                     loss = loss_of(combination, wrapper.model, batch)
                     wrapper.backward(loss)

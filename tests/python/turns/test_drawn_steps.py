@@ -12,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import transformers
+from _split.auto.support import compare_in_drawn_memory
 from _split.short import threshold
 from _split.support import WIDTH, Net, compare, error
 from _split.test_drawn import THRESHOLDS, draw_length, seeds_from
@@ -84,7 +85,7 @@ class Step:
         net = Net(reentrant=False if self.has_checkpoints else None)
         teacher = Net().eval()
         lengths = random.Random(self.seed)
-        clips = [torch.randn(draw_length(lengths), WIDTH) for _ in range(10)]
+        clips = [torch.randn(draw_length(lengths), WIDTH) for _ in range(5 * dist.get_world_size())]
         job.watch(net)
         train = self.with_trainer if job.wrapper == "Trainer" else self.with_lightning
         with threshold(self.threshold):
@@ -157,7 +158,8 @@ class Step:
                 return torch.optim.SGD(self.net.parameters(), 0.1)
 
         trainer = lightning.Trainer(
-            accelerator="cpu", devices=2, strategy=strategy or "ddp", max_epochs=1, logger=False,
+            accelerator="cpu", devices=dist.get_world_size(), strategy=strategy or "ddp",
+            max_epochs=1, logger=False,
             accumulate_grad_batches=1 if is_manual else self.accumulation,
             enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
         )  # fmt: skip
@@ -200,3 +202,14 @@ def _compare(cases):
 def test_drawn_steps(launch, tmp_path, framework, first, count):
     importlib.import_module("transformers.trainer" if framework == "Trainer" else framework)
     launch(_compare, drawn(framework, seeds_from(first, count), tmp_path))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("framework, first", [("Trainer", 20), ("lightning", 30)])
+def test_drawn_steps_in_drawn_memory(launch, tmp_path, framework, first):
+    importlib.import_module("transformers.trainer" if framework == "Trainer" else framework)
+    cases = drawn(framework, seeds_from(first, 3), tmp_path)
+    for _, loop in cases:
+        loop.args[0].threshold = ""
+    for sizes in launch(compare_in_drawn_memory, cases, workers=4):
+        assert set(sizes) == {1, 2, 4}
