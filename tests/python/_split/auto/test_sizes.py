@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from _models.test_call_plans import seqctl
 from gpu.test_turns_in_call import join
+from launch_support import until
 from turns.support import launch as launch
 from turns.support import set_variable
 from versions import needs
@@ -135,6 +136,12 @@ def _shown_by_seqctl():
     names = [x["name"] for x in json.loads(seqctl("jobs", "--json"))["jobs"]]
     (name,) = (x for x in names if x.endswith(f"{Adapter.of(model).context.runtime.jobs.name}.0"))
     text = seqctl("shards", name)
+
+    def groups_of_run():
+        run = next(x for x in names if x.endswith(".run"))
+        return re.findall(r"\n +\d +(\d) ", seqctl("shards", run))
+
+    until(lambda: groups_of_run() == list("0011"), "the reports")
     dist.barrier()
     return text
 

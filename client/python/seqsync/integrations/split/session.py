@@ -55,8 +55,10 @@ class SplitRun:
         if not self.is_auto:
             return group_size(VARIABLE, self._value, processes)
         most = self._most_ranks()
+        if min(most, processes) == 1:
+            return 1
         sizes = (size for size in range(min(most, processes), 1, -1) if processes % size == 0)
-        if (size := next(sizes, 0)) or ":" not in self._value or processes == 1:
+        if (size := next(sizes, 0)) or ":" not in self._value:
             return size or processes
         raise Error(
             f"{VARIABLE} is {self._value!r}, but no size from 2 to {most} divides the number of "

@@ -38,6 +38,8 @@ from seqsync.torch._split.turns.relay import CallInTurns
 from seqsync.torch._split.waiting import holding, obstacles, signals
 from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
 
+_MOST_GROUPS = 64  # of a smaller size. Each is a job, and a cluster admits 400 for each user.
+
 
 class _Summary(NamedTuple):
     """Holds the numbers that a rank tells the others of its call."""
@@ -233,7 +235,8 @@ def _least_ranks(state: CallState, model: WatchedModel, fit: Fit) -> int:
     largest = model.runtime.group.size
     if not model.run.is_auto or state.offer or largest == 2 or model.runtime.has_new_weights():
         return largest
-    return min(max(fit.least_ranks or largest, model.least_group_size), largest)
+    with_few_jobs = math.ceil(model.runtime.everyone.size / _MOST_GROUPS)
+    return min(max(fit.least_ranks or largest, model.least_group_size, with_few_jobs), largest)
 
 
 def _needs_of_backward(

@@ -145,6 +145,8 @@ class WatchedModel(WrappedModel):
         self.has_trained |= torch.is_grad_enabled() and is_trainable(module)
         groups = self.runtime.group.size // len(plan.sizes)
         self.adapter.record.add_batches(groups * len(plan.owners), groups * len(plan.whole))
+        if plan.owners:
+            sending.note_group_size(len(plan.sizes))
         if torch.is_grad_enabled():
             tokens = self.short_calls.limits(module, True).known_tokens(
                 self.short_calls.input_sizes

@@ -31,6 +31,12 @@ def start(session: Session, group_size: int, device: torch.device) -> None:
     _install()
 
 
+def note_group_size(size: int) -> None:
+    """Has `seqctl shards` show the groups on which the latest turns have run."""
+    if _reporter:
+        _reporter.report.group_size = size
+
+
 @functools.cache
 def _install() -> None:
     _run_job.on_poll.append(_on_poll)

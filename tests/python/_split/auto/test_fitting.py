@@ -1,0 +1,135 @@
+"""Calls that fit run whole, and the others take turns."""
+
+import os
+import re
+from unittest import mock
+
+import pytest
+import torch
+from gpu.test_turns_in_call import compare_on_gpus
+from turns.support import launch as launch
+from turns.support import set_variable
+
+import seqsync
+import seqsync.torch
+from _split import loops, short
+from _split.support import PROBES, Job, Net, compare, error, expecting
+from _split.test_loops import cases
+from _split.test_offers import frozen, splitting, validate
+from seqsync import _run_job
+from seqsync.torch._split.calls import fitting
+from seqsync.torch._split.short import room
+
+pytestmark = pytest.mark.slow
+
+thorough = pytest.mark.thorough
+
+
+def growing(job):
+    model = job.wrap(short.Noted)
+    for tokens in short.each_step(job, [(60, 50), (70, 60), (50, 200), (60, 60)]):
+        x = job.batch(tokens)
+        job.backward(error(model(x), x), model)
+        job.step(model)
+
+
+def _with_found_and_pinned_limit():
+    with mock.patch.object(room, "free_bytes", lambda _: 300_000):
+        lines, ((found, _, _),) = compare("auto", cases("DDP", growing))
+    with short.threshold(100):
+        growing(Job("DDP"))
+    return lines, found["steps"], PROBES["steps"]
+
+
+@pytest.mark.oldest
+def test_only_the_first_batches_and_one_that_does_not_fit_are_split(launch):
+    lines, found, pinned = launch(_with_found_and_pinned_limit)[0]
+    assert found == pinned == [[-60, -60, -50], [70], [-200, 50], [60]]  # split ones are negative
+    (limit,) = re.findall(r"SEQSYNC_SPLIT_ABOVE=(\d+)", "".join(lines))
+    assert 70 <= int(limit) < 200
+
+
+def _alone():
+    lines, _ = compare("auto", cases("DDP", loops.denoising))
+    return lines, _run_job.node_size()
+
+
+def test_with_one_rank_it_does_nothing(launch):
+    assert launch(_alone, workers=1) == [([], 0)]
+
+
+def _with_value(value):
+    set_variable(value)
+    job = Job("DDP")
+    with pytest.raises(seqsync.Error) as raised:
+        job.wrap()(job.batch())
+    return str(raised.value)
+
+
+@thorough
+@pytest.mark.parametrize(
+    "value, advice", [("auto:0", "as in auto:4"), ("auto:2", "no size from 2 to 2 divides")]
+)
+def test_a_bad_value_is_an_error(launch, value, advice):
+    assert advice in launch(_with_value, value, workers=3)[0]
+
+
+def trained(job, make):
+    model = job.wrap(make)
+    job.train(model, lambda *_: error(model(job.batch(1200)), 1), steps=1)
+    return model
+
+
+@expecting(whole=True)
+def validation_and_teacher(job):
+    model = trained(job, lambda: Net(layers=6))
+    with splitting(False):
+        validate(job, model, tokens=1200 - job.rank)
+    with splitting():
+        validate(job, model, tokens=4000)
+    teacher = frozen(job)
+    for is_first in (True, False):  # Its first turn shows its memory.
+        with splitting(is_first):
+            validate(job, teacher, tokens=1200)
+
+
+@thorough
+def test_calls_without_gradients_run_whole_below_the_peak_of_training(launch):
+    launch(compare, 2, cases("DDP", validation_and_teacher))
+
+
+class NeedsMoreThanPredicted(Net):
+    """Under the variable, a long whole call fails after it has drawn numbers and counted itself."""
+
+    def __init__(self):
+        super().__init__()
+        self.calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        y = super().forward(x + torch.rand((), device=x.device))
+        if os.environ.get("SEQSYNC_SPLIT") and seqsync.torch.local_part(y).shape[1] > 1100:
+            globals()["PROBES"]["failures"] += 1
+            raise torch.cuda.OutOfMemoryError("CUDA out of memory.")
+        return y
+
+
+@expecting(whole=True)
+def wrong_prediction(job):
+    PROBES["failures"] = 0
+    model = trained(job, NeedsMoreThanPredicted)
+    for lengths in (1050, 1200), (1200, 1150), (1050, 1060):
+        validate(job, model, tokens=lengths[job.rank])
+        job.log.append(model.module.calls)
+    job.train(model, lambda x, _: error(model(x), x), steps=1)
+
+
+def _with_wrong_predictions(folder):
+    with mock.patch.object(fitting, "_HARMLESS", 0):
+        compare_on_gpus(folder, 2, cases("DDP", wrong_prediction))
+    return PROBES["failures"]
+
+
+@thorough
+def test_a_call_without_gradients_takes_turns_if_it_runs_out_of_memory(gpus, tmp_path):
+    assert gpus(_with_wrong_predictions, tmp_path) == [1, 2]
