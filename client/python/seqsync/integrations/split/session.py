@@ -33,6 +33,7 @@ class SplitRun:
         self._on_use = on_use
         self.may_split = value.strip() not in ("1", "auto:1")
         self.is_auto = value.strip().lower().startswith("auto")
+        self.node_size = 0
         self.has_started = False
         self.has_full_graphs = False
         self._reported: set[str] = set()
@@ -68,8 +69,6 @@ class SplitRun:
 
     def _most_ranks(self) -> int:
         """Returns the N of `auto:N`. Groups span nodes by default only if each has one rank."""
-        from seqsync import _run_job
-
         match = re.fullmatch(r"auto(?::([1-9][0-9]*))?", self._value.strip())
         if match is None:
             raise Error(
@@ -79,7 +78,7 @@ class SplitRun:
             )
         if match[1]:
             return int(match[1])
-        return size if (size := _run_job.node_size()) > 1 else _USUAL_NODE_SIZE
+        return self.node_size if self.node_size > 1 else _USUAL_NODE_SIZE
 
     def threshold(self) -> int | None:
         return _option_variables.threshold()

@@ -41,7 +41,7 @@ def fit(
     model: WatchedModel, module: nn.Module, sizes: Sizes, samples: int, is_in_trainer: bool
 ) -> Fit:
     """Predicts the tokens of a call, and decides where it fits."""
-    found = fit_by_memory(model, module, sizes, samples, is_in_trainer)
+    found = _without_threshold(model, module, sizes, samples, is_in_trainer)
     tokens = found.tokens
     threshold = model.run.threshold()
     if threshold is None or _always_takes_turn(model):
@@ -57,10 +57,9 @@ def fit(
     return Fit(tokens, tokens <= threshold, defers, least_ranks=least_ranks)
 
 
-def fit_by_memory(
+def _without_threshold(
     model: WatchedModel, module: nn.Module, sizes: Sizes, samples: int, is_in_trainer: bool
 ) -> Fit:
-    """Decides as if the user had set no threshold."""
     has_gradients = torch.is_grad_enabled()
     limits = model.short_calls.limits(module, has_gradients)
     known = limits if limits.has_turns else model.short_calls.limits(module, True)
@@ -121,7 +120,7 @@ def _without_gradients(
     limits = next((x for x in measured if x.demand), None)
     if limits is None or not limits.can_predict(sizes, tokens):
         return Fit(tokens, False)
-    device = model.runtime.device
+    device = _device_of(model)
     is_on_gpu = device.type == "cuda"
     free = room.free_bytes(device) if is_on_gpu or model.run.is_auto else math.inf
     allowed = _USABLE * free
@@ -151,7 +150,7 @@ def _by_free_memory(
     model: WatchedModel, module: nn.Module, limits: Limits, samples: int, tokens: float
 ) -> Fit:
     """Decides for a call with gradients under `auto`."""
-    device = model.runtime.device
+    device = _device_of(model)
     models = watched.models()
     free = room.free_bytes(device) - holders.missing_gradients(device)
     # The later calls before the same backward pass need their part of it.
@@ -201,6 +200,11 @@ def _report_limit(
             f"tokens, in {format_size(int(max(allowed, 0)))}; to keep that limit in every run, set "
             f"SEQSYNC_SPLIT_ABOVE={most}"
         )
+
+
+def _device_of(model: WatchedModel) -> torch.device:
+    """Spares a process without GPUs the search through all weights."""
+    return model.runtime.device if torch.cuda.is_initialized() else torch.device("cpu")
 
 
 def _can_defer(model: WatchedModel, module: nn.Module, limits: Limits) -> bool:

@@ -99,6 +99,7 @@ class WatchedModel(WrappedModel):
         offers.note_start()
         options = self.run.start()
         run_session = _run_job.start(type(self.module).__name__)
+        self.run.node_size = _run_job.node_size()
         (adapter,) = adapters_for([self.module], self.run.size(), keeps_weights=True, **options)
         self.reducer.check_ranks(adapter.context.runtime.everyone.size)
         adapter.is_watched = True

@@ -21,6 +21,7 @@ class VariableState(Protocol):
     """Gives a model the settings of SEQSYNC_SPLIT, and takes its reports."""
 
     is_auto: bool  # the free memory decides which calls take turns, and on how many ranks
+    node_size: int  # the ranks of a node, or 0 before the daemons have told that
     has_started: bool  # some model has begun to take turns
     has_full_graphs: bool  # the script has used `torch.compile(fullgraph=True)`
 
