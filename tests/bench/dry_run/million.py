@@ -10,6 +10,7 @@ import os
 import tempfile
 from collections.abc import Iterator
 from typing import NamedTuple
+from unittest import mock
 
 import mock_gpu
 import torch
@@ -22,10 +23,12 @@ from turns.support import set_variable
 from whole_jobs import stand_ins
 from whole_jobs.recipes import common, language
 
-from dry_run import host, operations, ranks, turns
+from dry_run import host, operations, ranks, turns, workloads
 from dry_run.figures import Figures
 from dry_run.published import error_rows
 from dry_run.ranks import Job, Run
+from seqsync.torch._models.cost import AssumedTransformer
+from seqsync.torch._split.short import planner
 
 TOKENS = 2**20
 GPUS = 8
@@ -112,6 +115,19 @@ def _trainer(model: torch.nn.Module, job: Job, folder: str, is_split: bool) -> S
     return SFTTrainer(model, config, train_dataset=data, processing_class=language.tokenizer())
 
 
+@contextlib.contextmanager
+def _planned_as_whole(job: Job, model: torch.nn.Module, all_parameters: int) -> Iterator[None]:
+    """Has seqsync plan its turns, too, as it would for all layers."""
+    transformer = AssumedTransformer.like(model)._replace(weights=all_parameters)
+    with (
+        turns.without_checks_of_operands(),
+        ranks.planned_as_whole(job, model, all_parameters),
+        mock.patch.object(AssumedTransformer, "like", lambda _: transformer),
+        mock.patch.object(planner, "_bytes_of_pass", lambda _: 3 * 2 * all_parameters),
+    ):
+        yield
+
+
 def _train(is_split: bool, job: Job) -> Run:
     # accelerate demands an address, but finds the process group and never uses it.
     os.environ.update(LOCAL_WORLD_SIZE=str(GPUS), MASTER_ADDR="127.0.0.1", MASTER_PORT="1")
@@ -126,7 +142,7 @@ def _train(is_split: bool, job: Job) -> Run:
     left_out = ranks.parameters(model.model.layers[0]) * (job.model.layers - job.depth)
     with (
         tempfile.TemporaryDirectory() as folder,
-        turns.planned_as_whole(job, model, ranks.parameters(model) + left_out),
+        _planned_as_whole(job, model, ranks.parameters(model) + left_out),
     ):
         trainer = _trainer(model, job, folder, is_split)
         trainer.remove_callback(transformers.PrinterCallback)
@@ -142,7 +158,7 @@ def _estimate(model: Qwen, is_split: bool) -> Estimate:
     Under the variable, two ranks have such a sequence, since further turns repeat the second.
     """
     if is_split:
-        first = turns.one_long(16384, 16)
+        first = workloads.one_long(16384, 16)
         steps = [first, first, [TOKENS] * 2 + [16] * (GPUS - 2)]
     else:
         steps = [[16384], [TOKENS]]

@@ -58,7 +58,7 @@ class Run(NamedTuple):
     warnings: Sequence[str] = ()
 
 
-def run(job, gpus=run_on_gpus, train=None):
+def run(job, gpus=run_on_gpus, train=None, **settings):
     """Returns the result of `train(job)` on each rank, by default its `Run`."""
     with tempfile.TemporaryDirectory() as folder:
         return gpus(
@@ -68,7 +68,7 @@ def run(job, gpus=run_on_gpus, train=None):
             folder,
             nodes=-(-job.ranks // mock_gpu.DEVICES),
             workers=job.ranks,
-            env=SETTINGS,
+            env=SETTINGS | mock_gpu.settings(**settings),
         )
 
 

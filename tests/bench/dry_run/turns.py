@@ -1,224 +1,146 @@
 """A data-parallel script with a batch on each rank, with and without SEQSYNC_SPLIT.
 
-An epoch has too many steps to run, so they are grouped by their longest batch, and the median step
-of each group stands for it. The plain run also gets the same samples sorted by length, which
-balances its ranks. seqsync gains from having seen a long batch, so an epoch runs before and after
-the longest one.
+The plain run also gets the samples of an epoch sorted by length, which balances its ranks.
 """
 
-import bisect
-import contextlib
-import itertools
+import functools
+import gc
 import os
-import random
 import warnings
 from typing import NamedTuple
 from unittest import mock
 
+import mock_gpu
 import torch
-from result_rows import ESTIMATE_SPREAD, Target, exact_row
+from result_rows import exact_row
 from turns.support import set_variable
 
-from dry_run import host, models, operations, ranks
+from dry_run import full_depth, host, operations, ranks, workloads
 from dry_run.figures import Figures
 from dry_run.ranks import Job, Run
-from seqsync.torch._models.cost import AssumedTransformer
-from seqsync.torch._split.short import planner
+from seqsync.torch._core.gpu import cudnn_plans
+from seqsync.torch._split.short.planner import Planner
 from seqsync.torch._split.state import operands
 
-K = 1024
-GROUP = 8
-EPOCH_STEPS = 4000
-BOUNDS = 2 * K, 4 * K, 16 * K, 32 * K, 64 * K
-# The histogram of MagiAttention's benchmark: the most tokens of each bin, and its percentage.
-DOCUMENTS = {
-    **{10: 0.22, 50: 2.91, 100: 5.2, 200: 10.23, 500: 28.19, K: 24.64, 2 * K: 15.65, 4 * K: 7.34},
-    **{8 * K: 3.05, 16 * K: 1.29, 32 * K: 0.85, 64 * K: 0.14, 128 * K: 0.17, 192 * K: 0.14},
-}
+DEPTH = 3
+H100_MIB = 81559
+LONGEST_INDEX = 140_000  # more than a batch has tokens, but less than large checksums have
 
 
-Steps = list[tuple[float, list]]  # each with its weight, and the batch of each rank
+class Traced(NamedTuple):
+    """One step of one rank."""
 
-
-class Row(NamedTuple):
-    title: str
-    steps: Steps
-    over_plain: Target
-    over_sorted: Target | None = None  # for an epoch
-
-
-class Comparison(NamedTuple):
-    model: models.Llama
-    first: list  # the batch of each rank in the warm-up
-    rows: list[Row]
-    sorted_epoch: Steps
-
-
-def draw_document(draw):
-    ends = list(DOCUMENTS)
-    (number,) = draw.choices(range(len(ends)), DOCUMENTS.values())
-    return [[min(draw.randint(ends[number - 1] + 1 if number else 2, ends[number]), 128 * K)]]
-
-
-def tokens_of(batch):
-    return batch[0][0]
-
-
-def epoch(is_sorted=False):
-    """Returns a step for each range of the longest batch between `BOUNDS`, with its share.
-
-    The shortest step comes first. With `is_sorted`, a step has samples of neighbouring lengths.
-    """
-
-    def longest(step):
-        return max(map(tokens_of, step))
-
-    draw = random.Random(0)
-    batches = [draw_document(draw) for _ in range(GROUP * EPOCH_STEPS)]
-    if is_sorted:
-        batches.sort(key=tokens_of)
-    steps = [batches[start : start + GROUP] for start in range(0, len(batches), GROUP)]
-    groups = [[] for _ in range(len(BOUNDS) + 1)]
-    for step in sorted(steps, key=longest):
-        groups[bisect.bisect_left(BOUNDS, longest(step))].append(step)
-    return [(len(x) / EPOCH_STEPS, x[len(x) // 2]) for x in groups if x]
-
-
-def equal(tokens, count=GROUP):
-    return [(1, [[[tokens]]] * count)]
-
-
-def after_first(steps):
-    """Adds a step that does not count. seqsync takes cuDNN only for shapes that have repeated."""
-    return [(0, steps[0][1]), *steps]
-
-
-def one_long(long, short, count=GROUP):
-    """Returns a step in which only the first rank of each group has a long batch."""
-    return [short if rank % GROUP else long for rank in range(count)]
-
-
-def jobs():
-    """Returns the `Comparison` of each name."""
-    longest = [[128 * K]], [[8 * K]]
-    short = "Llama 8B, batches of 8k after one of 128k"
-    short_target = Target(1.02, reached=1.041, spread=ESTIMATE_SPREAD)
-    on_one_node = [
-        Row(
-            "Llama 8B, documents, short steps first",
-            epoch(),
-            over_plain=Target(None, reached=4.35, spread=0.22),
-            over_sorted=Target(None, reached=13.69, spread=0.21),
-        ),
-        Row(short, [(0, one_long(*longest)), *equal(8 * K)], short_target),
-        Row(
-            "Llama 8B, documents after one of 128k",
-            epoch(),
-            over_plain=Target(0.7, reached=0.534, spread=0.22),
-            over_sorted=Target(None, reached=1.776, spread=0.17),
-        ),
-        Row(
-            "Llama 8B, equal batches of 32k",
-            after_first(equal(32 * K)),
-            over_plain=Target(1.15, reached=1.691, spread=0.12),
-        ),
-        Row(
-            "Llama 8B, equal batches of 128k",
-            equal(128 * K),
-            over_plain=Target(1.05, reached=1.045, spread=ESTIMATE_SPREAD),
-        ),
-    ]
-    on_two = [Row(f"{short}, two nodes", equal(8 * K, 16), short_target)]
-    return {
-        "turns": Comparison(
-            models.Llama(), one_long([[K]], [[16]]), on_one_node, epoch(is_sorted=True)
-        ),
-        "turns-16": Comparison(models.Llama(), one_long(*longest, 16), on_two, []),
-    }
+    operations: list[operations.Operation]
+    peak: int
+    plan: list[int]  # the number of ranks for each rank's batch
 
 
 def run(name):
-    """Returns the rows of a job."""
-    model, first, rows, sorted_epoch = jobs()[name]
-    steps = [batches for row in rows for _, batches in row.steps]
-    # The time of a plain step does not depend on earlier ones, so each runs only once.
-    plain_steps = []
-    for weight, batches in itertools.chain(*(row.steps for row in rows), sorted_epoch):
-        if weight and batches not in plain_steps:
-            plain_steps.append(batches)
-    plain, _ = _estimates(model, first, plain_steps, _plain)
-    split, peaks = _estimates(model, first, steps, _split)
+    """Yields the rows of a job."""
+    comparison = workloads.jobs()[name]
+    plain, token_bytes = _plain_seconds(comparison)
+    job = _job(comparison, [step for row in comparison.rows for _, step in row.steps])
+    train = functools.partial(_split, comparison, token_bytes)
+    by_step = list(zip(*ranks.run(job, train=train, memory_mib=H100_MIB), strict=True))
 
     def mean_plain_step(steps):
-        return sum(weight * plain[plain_steps.index(each)] for weight, each in steps if weight)
+        return sum(weight * plain[step] for weight, step in steps if weight)
 
-    if sorted_epoch:
-        when_sorted = mean_plain_step(sorted_epoch)
-        yield exact_row(f"{name}: estimated plain step, sorted by length", when_sorted, "s")
-    remaining = iter(split)
-    for row in rows:
+    remaining = iter(by_step)
+    for row in comparison.rows:
+        after = 0
+        for (weight, step), by_rank in zip(row.steps, remaining, strict=False):
+            if weight:
+                seconds = _seconds(job, by_rank)
+                after += weight * seconds
+                times = f"{seconds:.2f} s, plain {plain[step]:.2f} s"
+                print(f"{weight:7.1%} {step} on {by_rank[0].plan} ranks: {times}")
         title = f"{name}: {row.title}"
         before = mean_plain_step(row.steps)
-        after = sum(weight * next(remaining) for weight, _ in row.steps)
         yield exact_row(f"{title}, estimated step without the variable", before, "s")
-        yield exact_row(f"{title}, over that", after / before, "ratio", row.over_plain)
-        if row.over_sorted:
-            label = f"{title}, over the sorted plain run"
-            yield exact_row(label, after / when_sorted, "ratio", row.over_sorted)
-    if name == "turns":  # whose last step has a turn for every batch, and the longest
-        *others, in_turns = peaks
+        yield exact_row(f"{title}, over that", after / before, "ratio", row.target)
+        if when_sorted := mean_plain_step(row.sorted_steps):
+            yield exact_row(f"{title}, sorted plain run over that", when_sorted / before, "ratio")
+    if comparison.peak:
+        *others, in_turns = (max(x.peak for x in by_rank) for by_rank in by_step)
         label = f"{name}: peak memory over that with a turn for every batch"
-        yield exact_row(label, max(others) / in_turns, "ratio", Target(1.02, reached=0.964))
+        yield exact_row(label, max(others) / in_turns, "ratio", comparison.peak)
 
 
-def _estimates(model, first, steps, train):
-    """Returns the seconds of each step, and the peak of each.
+def _job(comparison, steps):
+    """The first step teaches seqsync the model, and the second ends FSDP2's first replay."""
+    first = comparison.first
+    batches = [first, first, *steps]
+    return Job(comparison.model, batches, len(first), has_fsdp=comparison.has_fsdp, depth=DEPTH)
 
-    cuDNN's plans are left out. Here the plain run builds them in every step, but in a whole epoch
-    lengths repeat.
+
+def _plain_seconds(comparison):
+    """Returns the time of each step, and the bytes that a layer saves for a token.
+
+    A plain step does not depend on earlier ones, so each runs only once.
     """
-    # The first step teaches seqsync the model. The second ends the replay with which FSDP2 begins.
-    job = Job(model, [first, first, *steps], len(first), depth=3)
-    runs, peaks = zip(*ranks.run(job, train=train), strict=True)
-    seconds = []
-    for number in range(len(steps)):
-        figures = Figures(job, [each._replace(steps=[each.steps[number]]) for each in runs])
-        seconds.append(figures.seconds(operations.without_plans))
-    return seconds, [max(of_step) for of_step in zip(*peaks, strict=True)]
+    weighted = (each for row in comparison.rows for each in (*row.steps, *row.sorted_steps))
+    steps = list(dict.fromkeys(step for weight, step in weighted if weight))
+    job = _job(comparison, steps)
+    results = ranks.run(job, train=functools.partial(_plain, comparison))
+    traced, token_bytes = zip(*results, strict=True)
+    by_step = zip(steps, *traced, strict=True)
+    return {step: _seconds(job, by_rank) for step, *by_rank in by_step}, max(token_bytes)
 
 
-@contextlib.contextmanager
-def planned_as_whole(job, model, all_parameters):
-    """Has seqsync plan its turns, too, as it would for all layers."""
-    transformer = AssumedTransformer.like(model)._replace(weights=all_parameters)
+def _seconds(job, by_rank):
+    """Leaves out cuDNN's plans. Here each plain step builds some, but an epoch repeats lengths."""
+    return Figures(job, [Run([x.operations]) for x in by_rank]).seconds(operations.without_plans)
+
+
+def without_checks_of_operands():
+    """The operands have no values."""
+    return mock.patch.object(operands.Operands, "_place_of_fault", lambda *_, **__: None)
+
+
+def _plain(comparison, job):
+    model, blocks = full_depth.build(job, comparison.has_checkpoints)
+    traced = _train(job, model)
+    tokens = 8192
+    return traced, full_depth.saved_by_layer(blocks, job.model.script(model, tokens)) / tokens
+
+
+def _split(comparison, token_bytes, job):
+    os.environ.update(mock_gpu.settings(longest_index=LONGEST_INDEX))
+    set_variable(comparison.split)
+    model, _ = full_depth.build(job, comparison.has_checkpoints)
+    _in_use = full_depth.other_memory(model)
     with (
-        # The operands have no values.
-        mock.patch.object(operands.Operands, "_place_of_fault", lambda *_, **__: None),
-        ranks.planned_as_whole(job, model, all_parameters),
-        mock.patch.object(AssumedTransformer, "like", lambda _: transformer),
-        mock.patch.object(planner, "_bytes_of_pass", lambda _: 3 * 2 * all_parameters),
+        without_checks_of_operands(),
+        ranks.planned_as_whole(job, model, ranks.parameters(model)),
+        full_depth.predicting_more(token_bytes * (job.model.layers - job.depth)),
     ):
-        yield
+        return _train(job, model)
 
 
-def _split(job):
-    set_variable(GROUP)
-    return _plain(job)
-
-
-def _plain(job):
-    """Returns the `Run`, and the peak of each step after the warm-up."""
-    model, blocks, all_parameters = ranks.build(job)
-    job.model.enable_checkpoints(model)
-    ranks.shard_weights(model, blocks)
+def _train(job, model):
+    """Returns the steps after the warm-up."""
     warnings.filterwarnings("ignore", "FSDP2-wrapped module")
     reference = host.Reference()
-    steps = []
-    peaks = []
-    with planned_as_whole(job, model, all_parameters):
-        for batches in job.batches:
+    original = Planner.plan
+    plans = [[]]
+    traced = []
+
+    def plan(planner, costs, fits_whole, *others):
+        if not traced:  # One turn is enough for the warm-up. All would double the benchmark's time.
+            fits_whole = workloads.one_long(False, True, len(costs))
+        plans.append(original(planner, costs, fits_whole, *others))
+        return plans[-1]
+
+    with mock.patch.object(Planner, "plan", plan):
+        for step in job.batches:
+            gc.collect()
+            gc.freeze()  # or searching the earlier traces would count as the host's time
             torch.cuda.reset_peak_memory_stats()
-            loss = job.model.script(model, batches[int(os.environ["RANK"])])
-            steps.append(ranks.traced_step(model, loss, reference)[1])
-            peaks.append(torch.cuda.max_memory_allocated())
-    return Run(steps[job.warm_up :]), peaks[job.warm_up :]
+            loss = job.model.script(model, step[int(os.environ["RANK"])])
+            # Equal batches repeat their shapes, so seqsync would soon take cuDNN for them.
+            plan_seconds = cudnn_plans.PLAN_SECONDS if len(set(step)) > 1 else 0
+            with mock.patch.object(cudnn_plans, "PLAN_SECONDS", plan_seconds):
+                done = ranks.traced_step(model, loss, reference)[1]
+            traced.append(Traced(done, torch.cuda.max_memory_allocated(), plans[-1]))
+    return traced[job.warm_up :]

@@ -1,4 +1,4 @@
-"""Compares train.py under SEQSYNC_SPLIT with its plain run, sorted batches and DeepSpeed's Ulysses.
+"""Compares scripts under SEQSYNC_SPLIT with its plain run, sorted batches and DeepSpeed's Ulysses.
 
 Each round starts the jobs anew. They alternate after every step, so that a slow moment of the
 machine affects all of them. A row has the median of the rounds, and their range over it.
@@ -41,7 +41,7 @@ class Workload(NamedTuple):
 TWO_IMAGES = [(1, 1)] * 2
 IMAGE_AND_CLIP = [(1, 5), (10, 1), (1, 16), (21, 1)]
 TWO_CLIPS = [(5, 10), (21, 16)]
-# A batch can only run whole after a much longer one, so rising lengths do not favour seqsync.
+# seqsync learns from the longest batch so far, so rising lengths do not favour it.
 MIXED = sorted(TWO_IMAGES + IMAGE_AND_CLIP + TWO_CLIPS, key=max)
 
 FIRST_STEPS = [(1, 1)] * 3  # in which seqsync checks the model
@@ -50,16 +50,22 @@ WORKLOADS = {
     "equal": Workload("equal clips", [(13, 13)], [(13, 13)] * 3),
     "short": Workload("short clips after a long one", [(9, 1), (4, 4)], [(4, 4)] * 12),
 }
-KINDS = "split", "plain", "ulysses"
+PHASES = {"validation": "short validation", "decoding": "a script's own decoding loop"}
+PHASE_REPEATS = 8
+PHASE_TARGET = Target(1.1)
+SPLITS = {"auto": "auto", "split": "=2"}  # the kinds of jobs under the variable, and their labels
 PEERS = {"plain": "the plain run", "sorted": "sorted batches", "ulysses": "Ulysses"}
 TIME_TARGETS = {
-    ("mixed", "plain"): Target(0.7, reached=1.061, spread=0.05),
-    ("equal", "plain"): Target(1.11, reached=1.305, spread=0.05),
-    ("short", "plain"): Target(1.03, reached=1.024, spread=0.05),
-    ("mixed", "sorted"): Target(None, reached=1.488, spread=0.05),
-    ("mixed", "ulysses"): Target(None, reached=1.164, spread=0.05),
-    ("equal", "ulysses"): Target(None, reached=1.084, spread=0.05),
-    ("short", "ulysses"): Target(None, reached=0.673, spread=0.05),
+    ("auto", "mixed", "plain"): Target(0.85),
+    ("auto", "equal", "plain"): Target(1.03),
+    ("auto", "short", "plain"): Target(1.03),
+    ("split", "mixed", "plain"): Target(0.7, reached=1.061, spread=0.05),
+    ("split", "equal", "plain"): Target(1.11, reached=1.305, spread=0.05),
+    ("split", "short", "plain"): Target(1.03, reached=1.024, spread=0.05),
+    ("split", "mixed", "sorted"): Target(None, reached=1.488, spread=0.05),
+    ("split", "mixed", "ulysses"): Target(None, reached=1.164, spread=0.05),
+    ("split", "equal", "ulysses"): Target(None, reached=1.084, spread=0.05),
+    ("split", "short", "ulysses"): Target(None, reached=0.673, spread=0.05),
 }
 MEMORY_TARGETS = {2: Target(0.6, reached=0.52), 4: Target(0.33, reached=0.266)}
 LARGEST_ERROR = 1e-5
@@ -93,24 +99,45 @@ def time_rows(parts: list[str], rounds: int) -> Rows:
     seconds = collections.defaultdict(list)
     for _ in range(rounds):
         with contextlib.ExitStack() as stack:
-            jobs = {kind: Job(stack, kind, 2) for kind in KINDS}
+            jobs = {kind: Job(stack, kind, 2) for kind in (*SPLITS, "plain", "ulysses")}
             alternate(jobs, FIRST_STEPS)
             for part in parts:
                 alternate(jobs, WORKLOADS[part].warm_up)
                 for name, mean in alternate(jobs, WORKLOADS[part].steps).items():
                     print(f"{part}, {name}: {mean:.3f} s in a mean step", flush=True)
                     seconds[part, name].append(mean)
-            changes = {kind: job.finish().change for kind, job in jobs.items()}
-        expected = changes.pop("plain")
-        for kind, change in changes.items():
-            error = float(norm(change - expected) / norm(expected))
-            name = f"error of the weights' change, {kind}"
-            yield exact_row(name, error, "relative", LARGEST_ERROR)
+            yield from error_rows("the weights' change", jobs)
 
-    for part, peer in itertools.product(parts, PEERS):
+    for kind, part, peer in itertools.product(SPLITS, parts, PEERS):
         if theirs := seconds.get((part, peer)):
-            name = f"time over {PEERS[peer]}, {WORKLOADS[part].title}"
-            yield ratio_row(name, seconds[part, "split"], theirs, TIME_TARGETS.get((part, peer)))
+            name = f"{SPLITS[kind]}: time over {PEERS[peer]}, {WORKLOADS[part].title}"
+            yield ratio_row(name, seconds[part, kind], theirs, TIME_TARGETS.get((kind, part, peer)))
+
+
+def phase_rows(phases: list[str], rounds: int) -> Rows:
+    """Times calls without gradients, after two steps of training and a first run of each phase."""
+    seconds = collections.defaultdict(lambda: [0.0] * rounds)
+    for number in range(rounds):
+        with contextlib.ExitStack() as stack:
+            jobs = {kind: Job(stack, kind, 2, name="recognize.py") for kind in (*SPLITS, "plain")}
+            for phase, job in itertools.product(["training", "training", *phases], jobs.values()):
+                job.phase(phase)
+            for phase, kind in itertools.product(phases * PHASE_REPEATS, jobs):
+                seconds[phase, kind][number] += jobs[kind].phase(phase)
+            yield from error_rows("the losses and the text", jobs)
+
+    for kind, phase in itertools.product(SPLITS, phases):
+        name = f"{SPLITS[kind]}: CPU time over the plain run, {PHASES[phase]}"
+        yield ratio_row(name, seconds[phase, kind], seconds[phase, "plain"], PHASE_TARGET)
+
+
+def error_rows(title: str, jobs: dict[str, Job]) -> Rows:
+    """Ends the jobs, and compares their results with those of the plain one."""
+    results = {kind: job.finish().values for kind, job in jobs.items()}
+    expected = results.pop("plain")
+    for kind, values in results.items():
+        error = float(norm(values - expected) / norm(expected))
+        yield exact_row(f"error of {title}, {kind}", error, "relative", LARGEST_ERROR)
 
 
 def activations(kind: str, ranks: int) -> int:
@@ -130,7 +157,7 @@ def memory_rows() -> Rows:
 
 
 def main() -> int:
-    choices = [*WORKLOADS, "memory"]
+    choices = [*WORKLOADS, *PHASES, "memory"]
     parser = argument_parser("turns", __doc__)
     parser.add_argument("--part", action="extend", nargs="+", choices=choices)
     parser.add_argument("--rounds", type=at_least(1), default=3)
@@ -139,6 +166,8 @@ def main() -> int:
     rows = []
     if timed := [part for part in WORKLOADS if part in parts]:
         rows += print_rows(time_rows(timed, args.rounds))
+    if phases := [part for part in PHASES if part in parts]:
+        rows += print_rows(phase_rows(phases, args.rounds))
     if "memory" in parts:
         rows += print_rows(memory_rows())
     versions = versions_of("torch", "accelerate", "diffusers", "deepspeed")

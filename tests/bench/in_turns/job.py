@@ -1,4 +1,4 @@
-"""Runs train.py under torchrun one step at a time, so that several jobs can alternate."""
+"""Runs a script under torchrun one step at a time, so that several jobs can alternate."""
 
 import contextlib
 import os
@@ -18,14 +18,21 @@ DEADLINE_S = 300
 
 
 class Result(NamedTuple):
-    change: numpy.ndarray  # of all weights
+    values: numpy.ndarray  # that all kinds of jobs must agree on
     activations: int  # the bytes of the fullest rank, if they were counted
 
 
 class Job:
-    """The job of a `kind`, which is "plain", "split" or "ulysses". It ends with `stack`."""
+    """The job of a `kind`, which is "plain", "split", "auto" or "ulysses". It ends with `stack`."""
 
-    def __init__(self, stack: contextlib.ExitStack, kind: str, ranks: int, *options: str) -> None:
+    def __init__(
+        self,
+        stack: contextlib.ExitStack,
+        kind: str,
+        ranks: int,
+        *options: str,
+        name: str = "train.py",
+    ) -> None:
         self.kind = kind
         self.ranks = ranks
         self.connections: list[Connection] = []
@@ -36,12 +43,12 @@ class Job:
         self.listener.listen()
 
         launcher = sys.executable, "-m", "torch.distributed.run", "--standalone"
-        script = Path(__file__).with_name("train.py")
+        script = Path(__file__).with_name(name)
         command = [*launcher, f"--nproc-per-node={ranks}", script, folder / "steps", *options]
         if kind == "ulysses":
             command.append("--ulysses")
-        split = str(ranks) if kind == "split" else ""
-        variables = os.environ | {"SEQSYNC_SPLIT": split, "DS_ACCELERATOR": "cpu"}
+        self.split = {"split": str(ranks), "auto": "auto"}.get(kind, "")
+        variables = os.environ | {"SEQSYNC_SPLIT": self.split, "DS_ACCELERATOR": "cpu"}
         with self.log.open("w") as log:
             self.process = subprocess.Popen(command, env=variables, stdout=log, stderr=log)
         stack.callback(self.process.wait, DEADLINE_S)
@@ -51,13 +58,17 @@ class Job:
         """Trains on a clip for each rank, and returns the seconds of the slowest rank."""
         return max(self._ask((frames, seed, learning_rate)))
 
+    def phase(self, name: str) -> float:
+        """Runs a phase of recognize.py, and returns the CPU seconds of all ranks."""
+        return sum(self._ask(name))
+
     def finish(self) -> Result:
-        changes, peaks = zip(*self._ask(None), strict=True)
+        values, peaks = zip(*self._ask(None), strict=True)
         if self.process.wait(DEADLINE_S):
             self._fail("has failed")
-        if (self.kind == "split") != ("seqsync: SEQSYNC_SPLIT" in self.log.read_text()):
+        if bool(self.split) != ("seqsync: SEQSYNC_SPLIT" in self.log.read_text()):
             self._fail("was not split as asked")
-        return Result(changes[0], max(peaks))
+        return Result(values[0], max(peaks))
 
     def _ask(self, request: object) -> list[Any]:
         while len(self.connections) < self.ranks:
