@@ -11,25 +11,34 @@ import bisect
 import contextlib
 import dataclasses
 import itertools
+import sys
 import threading
+import weakref
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import Node
+from torch.autograd.graph import Node, saved_tensors_hooks
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from seqsync._graphs import walk
 from seqsync.torch._core.attention import kept
 from seqsync.torch._core.averaging import owners
 from seqsync.torch._internals import compat
-from seqsync.torch._sharded.reporting.footprint import Cause, Footprint, LossMemory, Totals
+from seqsync.torch._sharded.logits.head_chunks import chunk_rows
+from seqsync.torch._sharded.reporting.footprint import (
+    Cause,
+    Footprint,
+    LossMemory,
+    Totals,
+    WholeCall,
+)
 
 # Of the bytes that a checkpointed layer creates, about this share exists at the peak of its
 # backward pass. It is that of a decoder layer with a gated MLP.
 _RECOMPUTED_SHARE = 2 / 3
-_HEAD_COPIES = 3  # in float32, that a trained head needs for its gradient
+_GATED_MLP = 1, 1, -1, 1, 1, -3  # the inner tensors that it creates and frees
 
 WHOLE = Cause(
     "whole inputs and code that runs on plain tensors",
@@ -77,6 +86,7 @@ class Measurement:
         self._kept: dict[StorageWeakRef, tuple[int, Span]] = {}
         self._created: dict[StorageWeakRef, int] = {}  # by the call, with their bytes
         self._layer = Totals()
+        self._whole = WholeCall()
         self._losses: dict[torch.Size, LossMemory] = {}  # by the shape of the head
         self._weights = {storage_of(x) for x in (*model.parameters(), *model.buffers())}
         self._weight_shapes = {tuple(sorted(shape)) for shape, _ in owners.shaped_weights(model)}
@@ -95,6 +105,10 @@ class Measurement:
             self._values[storage] = Value(nbytes * scale, cause)
             if scale > 1 or self.has_results:
                 self._created[storage] = nbytes
+                self._whole.add(nbytes * scale)
+                weakref.finalize(x.untyped_storage(), self._whole.add, -nbytes * scale)
+                if x.requires_grad:
+                    self._note_gradient(nbytes * scale)
         value = self._values[storage]
         for copy in copies:
             if (copied := storage_of(copy)) and copied not in self._values:
@@ -102,6 +116,15 @@ class Measurement:
                 self._created[copied] = copy.untyped_storage().nbytes()
                 value.cause = cause
         return value
+
+    def record_inner(self, nbytes: int, has_gradients: bool) -> None:
+        """Notes a module on plain shards, whose inner tensors have `nbytes` in one process."""
+        for count in _GATED_MLP:
+            self._whole.add(count * nbytes)
+        self._note_gradient(nbytes * has_gradients)
+
+    def _note_gradient(self, nbytes: float) -> None:
+        self._whole.largest_gradient = max(self._whole.largest_gradient, nbytes)
 
     def discard(self, x: Tensor) -> None:
         """Notes that `x` is freed when the call returns, unless autograd has saved it."""
@@ -112,9 +135,10 @@ class Measurement:
         """Notes that a linear layer has deferred its result, and has copied its `weights`."""
         self._weights.update(map(storage_of, weights))
         weight = weights[0]
-        copies = _HEAD_COPIES if weight.requires_grad else 1
-        head_bytes = weight.nbytes + copies * weight.numel() * torch.float32.itemsize
-        loss = self._losses.setdefault(weight.shape, LossMemory(len(weight), head_bytes))
+        classes, width = weight.shape
+        rows = chunk_rows(sys.maxsize, classes, width, weight.device)
+        loss = LossMemory(classes, width, weight.nbytes, weight.requires_grad, rows)
+        loss = self._losses.setdefault(weight.shape, loss)
         loss.elements += elements
         loss.largest = max(loss.largest, elements)
 
@@ -123,9 +147,13 @@ class Measurement:
         """Surrounds code whose activations the backward pass will compute again."""
         start = len(self._created)
         first_span = len(self._spans)
-        yield
+        created = self._whole.created
+        hooks = compat.saved_tensors_hooks() if torch.is_grad_enabled() else None
+        with self._noting_saved(hooks) as saved:
+            yield
         further = (value for span in self._spans[first_span:] for value in span.further)
         layer = Totals(in_one_process=sum(value.nbytes for value in further))
+        for_attention = layer.in_one_process
         seen = set()
         for storage, nbytes in itertools.islice(self._created.items(), start, None):
             value = self._values[storage]
@@ -135,6 +163,39 @@ class Measurement:
                 int(nbytes * _RECOMPUTED_SHARE), int(whole * _RECOMPUTED_SHARE), value.cause
             )
         self._layer = self._layer.followed_by(layer)
+        if hooks:
+            sizes = list(itertools.starmap(self._whole_bytes, saved.items()))
+            recomputed = sum(sizes)
+        else:  # The first run of a reentrant checkpoint saves nothing, so all its tensors count.
+            sizes = [self._values[x].nbytes for x in itertools.islice(self._created, start, None)]
+            recomputed = self._whole.created - created
+        self._note_gradient(max(sizes, default=0))
+        self._whole.recomputed = max(self._whole.recomputed, for_attention + recomputed)
+
+    @contextlib.contextmanager
+    def _noting_saved(
+        self, hooks: tuple[Any, Any] | None
+    ) -> Iterator[dict[StorageWeakRef, tuple[int, int]]]:
+        """Yields the tensors that a checkpoint's hook drops, with their bytes and their span."""
+        saved: dict[StorageWeakRef, tuple[int, int]] = {}
+        if hooks is None:
+            yield saved
+            return
+
+        @compat.uncompiled
+        def pack(x: Tensor) -> object:
+            if (storage := self._storage_of_activation(x)) and storage not in self._kept:
+                saved[storage] = x.untyped_storage().nbytes(), len(self._spans)
+            return hooks[0](x)
+
+        with saved_tensors_hooks(pack, hooks[1]):
+            yield saved
+        self.end_span()
+
+    def _whole_bytes(self, storage: StorageWeakRef, place: tuple[int, int]) -> float:
+        nbytes, span = place
+        value = self._values.get(storage)
+        return value.nbytes if value else nbytes * self._spans[span].scale
 
     def record_empty(self, shard: Tensor, nbytes: int, cause: Cause) -> Value:
         """One process has `nbytes` in place of this empty `shard`."""
@@ -153,33 +214,39 @@ class Measurement:
 
     def keep(self, x: Tensor, span: Span | None = None) -> None:
         """Counts `x` as kept for the backward pass, unless it is a weight."""
-        storage = storage_of(x)
-        if storage is None or storage in self._weights:
-            return
-        # Autocast and FSDP make copies of weights, which may be saved transposed.
-        if storage in self._values or tuple(sorted(x.shape)) not in self._weight_shapes:
+        if storage := self._storage_of_activation(x):
             self._kept.setdefault(storage, (x.untyped_storage().nbytes(), span or Span(0)))
 
+    def _storage_of_activation(self, x: Tensor) -> StorageWeakRef | None:
+        """Autocast and FSDP make copies of weights, which may be saved transposed."""
+        storage = storage_of(x)
+        is_copy = storage not in self._values and tuple(sorted(x.shape)) in self._weight_shapes
+        return None if is_copy or storage in self._weights else storage
+
     def finish(self, outputs: Iterable[Tensor]) -> Footprint | None:
-        """Counts what the graph of `outputs` keeps. Returns None if that cannot be read."""
+        """Counts what the graph of `outputs` keeps."""
         self.end_span()
         ends = [span.end for span in self._spans]
-        further: list[Value] = []
+        attentions: dict[int, Sequence[Value]] = {}  # by the end of their span
+        is_partial = False
         for node in _nodes(outputs, range(self._start, ends[-1])):
             saved = compat.saved_by(node)
             if saved is None:
-                return None
+                is_partial = True
+                continue
             span = self._spans[bisect.bisect(ends, compat.node_number(node))]
-            if saved:  # inside a checkpoint, one process keeps nothing either
-                further += span.further
+            if saved and span.further:  # inside a checkpoint, one process keeps nothing either
+                attentions[span.end] = span.further
             # A custom function may also keep tensors as attributes of its context.
             attributes = compat.tree_leaves(getattr(node, "__dict__", {}))
             saved += [x for x in attributes if isinstance(x, Tensor)]
             for x in saved:
                 self.keep(x, span)
+        further = list(itertools.chain(*attentions.values()))
         footprint = Footprint(self._totals(further), layer=self._layer)
         footprint.kept_attention = kept.extra_bytes() - self._attention_before
-        footprint.largest_tensor = max((self._values[x].nbytes for x in self._created), default=0)
+        footprint.is_partial = is_partial
+        footprint.freed = sum(nbytes for x, (nbytes, _) in self._kept.items() if x.expired())
         footprint.counted = {*self._kept, *filter(None, self._weights)}
         footprint.losses = [x for shape, x in self._losses.items() if shape == self.deferred_head]
         for storage, nbytes in self._created.items():
@@ -187,7 +254,10 @@ class Measurement:
                 value = self._values[storage]
                 footprint.other.count(nbytes, value.count(value.nbytes), value.cause)
                 footprint.counted.add(storage)
-        return footprint
+        freed = (self._values[x].counted for x in self._kept if x.expired() and x in self._values)
+        footprint.whole = dataclasses.replace(self._whole, saved_attentions=len(attentions))
+        footprint.whole.kept = (footprint.saved + footprint.other).in_one_process - sum(freed)
+        return None if is_partial else footprint
 
     def _totals(self, further: list[Value]) -> Totals:
         totals = Totals()

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from torch.multiprocessing.reductions import StorageWeakRef
 
 _FLOAT32 = 4
+_HEAD_COPIES = 3  # in float32, that a trained head needs for its gradient
 
 
 class Cause(NamedTuple):
@@ -55,7 +56,10 @@ class LossMemory:
     """Describes the deferred logits of one head. One process would compute them."""
 
     classes: int
-    head_bytes: int  # that a rank needs to compute the loss in blocks
+    width: int
+    copied_bytes: int  # of its weight
+    is_trained: bool
+    block_rows: int  # the most that a rank computes at once
     elements: int = 0
     largest: int = 0  # of the chunks on which the model has run the head
     computed: float = 0  # the elements that this rank has had to compute after all
@@ -65,7 +69,32 @@ class LossMemory:
         whole = _FLOAT32 * (self.elements + 2 * self.largest)
         share = min(self.computed / self.elements, 1)
         unsplit = Counter({_WHOLE_LOGITS: whole} if share > 1 / 2 else {})
-        return Totals(max(share * whole, min(self.head_bytes, whole)), whole, unsplit)
+        copies = _HEAD_COPIES if self.is_trained else 1
+        in_blocks = self.copied_bytes + copies * _FLOAT32 * self.classes * self.width
+        return Totals(max(share * whole, min(in_blocks, whole)), whole, unsplit)
+
+
+@dataclasses.dataclass
+class WholeCall:
+    """Follows the bytes that one process would allocate and free in a forward pass."""
+
+    created: float = 0
+    live: float = 0
+    peak: float = 0
+    transient: float = 0  # the largest fall from a peak
+    largest_tensor: float = 0
+    largest_gradient: float = 0
+    kept: float = 0  # at its end, without the tensors that have been offloaded or dropped
+    recomputed: float = 0  # the most that a checkpointed layer saves in the backward pass
+    saved_attentions: int = 0  # the calls of attention outside checkpoints
+
+    def add(self, nbytes: float) -> None:
+        """Notes a new tensor, or with negative `nbytes` the end of one."""
+        self.created += max(nbytes, 0)
+        self.live += nbytes
+        self.peak = max(self.peak, self.live)
+        self.transient = max(self.transient, self.peak - self.live)
+        self.largest_tensor = max(self.largest_tensor, nbytes)
 
 
 @dataclasses.dataclass
@@ -77,8 +106,10 @@ class Footprint:
     layer: Totals = dataclasses.field(default_factory=Totals)  # the largest that is recomputed
     losses: list[LossMemory] = dataclasses.field(default_factory=list)
     kept_attention: float = 0  # in addition, for `keep_attention=True`
-    largest_tensor: float = 0  # that a call creates, as one process would have it
+    whole: WholeCall = dataclasses.field(default_factory=WholeCall)  # `add` leaves it out
     counted: set[StorageWeakRef] = dataclasses.field(default_factory=set)
+    freed: int = 0  # of `saved.kept`, by offloading or with a checkpoint that has no graph
+    is_partial: bool = False  # hooks hide some of the saved tensors
     step: int = 0
 
     def add(self, call: Footprint) -> None:

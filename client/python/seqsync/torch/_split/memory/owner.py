@@ -43,7 +43,9 @@ def count_graph(model: WatchedModel, nodes: Iterable[Node], leaves: Iterable[Ten
             footprint.other.count(nbytes, nbytes, _SCRIPT)
     if model.short_calls.own_turn:
         limits, tokens = model.short_calls.own_turn
-        if demand := limits.demand:
+        demand = limits.demand
+        # The script saves the logits of a short turn, which a longer one defers.
+        if demand and bool(demand.footprint.losses) == bool(footprint.losses):
             demand.script = (footprint.other.kept - before) * demand.tokens / tokens
             demand.has_whole_logits |= any(x.computed for x in footprint.losses)
 

@@ -1,9 +1,12 @@
 """Predicts the memory of a call from that of a measured turn.
 
-    with gradients:     copies of weights + saved activations + one layer or the loss
-    without them:       outputs + a few tensors or the loss
+Its `Footprint` also counts what one process would have. The peak is the highest of these phases,
+above the copies of weights that autocast or FSDP holds throughout:
 
-A turn shows each term, since its `Footprint` also counts what one process would keep.
+    the forward pass     its live tensors + the copies that one operator makes
+    the loss             saved activations + logits, or whatever the script saves
+    a layer's backward   saved activations + that layer's + gradients of activations and weights
+    the end              gradients of weights that are not yet accumulated or sharded
 """
 
 from __future__ import annotations
@@ -11,12 +14,19 @@ from __future__ import annotations
 import dataclasses
 from typing import NamedTuple
 
-from seqsync.torch._sharded.reporting.footprint import Footprint, Totals
+import torch
+from torch import nn
+
+from seqsync.torch._core.averaging import owners
+from seqsync.torch._models.module_tree import is_stack
+from seqsync.torch._sharded.reporting.footprint import Footprint
 from seqsync.torch._split.short.tokens import Sizes
 
 LOGIT_BYTES = 14  # for a token and a class: the logit, the log-softmax and two gradients
-_LIVE_TENSORS = 4  # of the largest size, that exist at once in a layer of either pass
-_LOSS_COPIES = 2  # of the tensors that the script's own loss saves
+# These count tensors of the largest size.
+_OPERAND_COPIES = 2  # in another type, and contiguous
+_GRADIENTS = 3  # of an operator's result and of two operands
+_LOSS_COPIES = 3  # of a tensor that the script's loss saves: itself and two gradients
 
 
 class Scale(NamedTuple):
@@ -24,6 +34,40 @@ class Scale(NamedTuple):
 
     tokens: float  # of all samples, over those of the turn
     length: float  # likewise for one sample, but at least 1
+
+
+class WeightBytes(NamedTuple):
+    """Holds the memory of a call that does not depend on its tokens."""
+
+    lasting: float  # from the forward pass on
+    gathered: float  # for a layer and the next one
+    in_layer: float  # gradients on their way
+    at_end: float
+
+    @classmethod
+    def of(cls, module: nn.Module, copies: float) -> WeightBytes:
+        """A forward pass of `module` has left so many bytes of `copies` of its weights."""
+        total, trained, largest = _bytes_of_weights(module)
+        if not owners.has_sharded_weights(module):
+            return cls(copies, 0, largest, 2 * largest)  # a tied weight has two gradients
+        layers = [_bytes_of_weights(x) for x in layers_of(module)]
+        layer, trained_layer, _ = max(layers, default=(0, 0, 0))
+        copies = max(copies, total - sum(x[0] for x in layers))  # which may be gathered already
+        # A gradient is copied for its reduction, which overlaps with the next layer.
+        return cls(copies, 2 * layer, largest + 3 * trained_layer, 2 * min(copies, trained))
+
+
+def _bytes_of_weights(module: nn.Module) -> tuple[int, int, int]:
+    """Returns the bytes of all weights, of the trained ones, and of the largest of those."""
+    sizes = [(shape.numel() * p.itemsize, p) for shape, p in owners.shaped_weights(module)]
+    trained = [nbytes for nbytes, p in sizes if p.requires_grad]
+    return sum(nbytes for nbytes, _ in sizes), sum(trained), max(trained, default=0)
+
+
+def layers_of(module: nn.Module) -> list[nn.Module]:
+    """Returns the layers of the outermost stacks."""
+    children = list(module.children())
+    return children if is_stack(module) else [x for child in children for x in layers_of(child)]
 
 
 @dataclasses.dataclass
@@ -35,48 +79,63 @@ class Demand:
     tokens: float
     samples: int
     ranks: int
-    weight_copies: float  # of autocast and FSDP, and the gradients that are on their way
+    weights: WeightBytes
     kv_cache: float  # that a whole call without gradients would return
     may_store_scores: bool  # so that its memory may grow with the square of the length
     script: float = 0  # that the script's code after the call saves
     has_whole_logits: bool = False  # the script's loss cannot take them in blocks
 
-    def whole(self, scale: Scale, has_gradients: bool, defers_logits: bool) -> float:
-        """Returns the peak of a call on one rank, above the memory that is in use before it."""
-        footprint = self.footprint
-        lasting = self._in_one_process(footprint.other, scale)
-        largest = Totals(in_one_process=_LIVE_TENSORS * footprint.largest_tensor)
-        layer = self._in_one_process(largest, scale)
-        loss = self._logits(scale, defers_logits)
-        if not has_gradients:
-            return lasting + scale.tokens * self.kv_cache + max(layer, loss)
-        lasting += self._in_one_process(footprint.saved, scale)
-        layer = max(layer, self._in_one_process(footprint.layer, scale))
-        loss += scale.tokens * _LOSS_COPIES * self.script
-        return self.weight_copies + lasting + max(layer, loss)
+    def with_gradients(
+        self, scale: Scale, ranks: int, defers: bool, attention: float, masks: float = 0
+    ) -> float:
+        """Returns the peak of a call on so many `ranks`, above the memory in use before it.
 
-    def in_turn(self, scale: Scale, ranks: int) -> float:
-        """Returns the same for a turn with gradients on so many `ranks`."""
-        footprint = self.footprint
-        totals = footprint.saved + footprint.other + footprint.layer
-        unsplit = totals.unsplit.total()
-        split = (totals.kept - unsplit + footprint.kept_attention) * self.ranks
-        split += _LIVE_TENSORS * footprint.largest_tensor
-        if self.may_store_scores:
-            split *= scale.length
-        activations = split / ranks + unsplit * scale.length + _LOSS_COPIES * self.script
-        return self.weight_copies + scale.tokens * activations + self._logits(scale, True)
+        The measured turn may lack the bytes of one layer's `attention`, and those of saved `masks`.
+        """
+        footprint, whole, weights = self.footprint, self.footprint.whole, self.weights
+        share = self._growth(scale) / ranks
+        unsplit = (footprint.saved + footprint.other).unsplit.total()
+        # A tensor that the turn has not split may be a mask, or have a fixed size.
+        unsplit_growth = max(scale.tokens * scale.length, 1) - share
+        saved = masks + share * whole.kept + unsplit_growth * min(unsplit, whole.kept)
+        layer = share * (whole.recomputed + _GRADIENTS * whole.largest_gradient)
+        layer += unsplit_growth * footprint.layer.unsplit.total()
+        if ranks > 1:
+            saved += share * self.ranks * footprint.kept_attention
+        loss = self._logits(scale, defers) + scale.tokens * _LOSS_COPIES * self.script
+        operator = max(share * _OPERAND_COPIES * whole.largest_tensor, masks + attention)
+        return weights.lasting + max(
+            weights.gathered + share * whole.peak + operator,
+            saved + loss,
+            saved + layer + attention + weights.gathered + weights.in_layer,
+            weights.at_end,
+        )
 
-    def _in_one_process(self, totals: Totals, scale: Scale) -> float:
-        """Any tensor that the turn has not split may be a mask, and so counts as quadratic."""
-        nbytes = totals.in_one_process
-        quadratic = nbytes if self.may_store_scores else min(totals.unsplit.total(), nbytes)
-        return scale.tokens * (nbytes + quadratic * (scale.length - 1))
+    def without_gradients(self, scale: Scale, defers: bool, attention: float) -> float:
+        """Returns the same for a whole call that saves nothing."""
+        whole = self.footprint.whole
+        growth = self._growth(scale)
+        copies = _OPERAND_COPIES * whole.largest_tensor
+        # If the turn has saved its tensors, they were not transient.
+        layer = growth * (max(whole.transient, copies) + copies) + attention
+        outputs = growth * self.footprint.other.in_one_process + scale.tokens * self.kv_cache
+        weights = self.weights.lasting + self.weights.gathered
+        return weights + outputs + max(layer, self._logits(scale, defers))
+
+    def _growth(self, scale: Scale) -> float:
+        return scale.tokens * (scale.length if self.may_store_scores else 1)
 
     def _logits(self, scale: Scale, are_deferred: bool) -> float:
         total = 0.0
-        are_deferred &= not self.has_whole_logits
         for loss in self.footprint.losses:
-            whole = scale.tokens * LOGIT_BYTES * loss.elements
-            total += min(loss.head_bytes, whole) if are_deferred and not loss.computed else whole
+            elements = scale.tokens * loss.elements
+            if are_deferred:
+                total += loss.copied_bytes
+            if not are_deferred or loss.computed or self.has_whole_logits:
+                total += LOGIT_BYTES * elements
+                continue
+            block = LOGIT_BYTES * min(elements, loss.block_rows * loss.classes)
+            total += max(block, loss.copied_bytes)
+            if loss.is_trained and torch.is_grad_enabled():  # the sum over the blocks
+                total += torch.float32.itemsize * loss.classes * loss.width
         return total

@@ -19,6 +19,7 @@ from seqsync.torch._sharded.logits.formula import Formula
 from seqsync.torch._sharded.logits.head import dtype_of_linear
 from seqsync.torch._split.outputs import logits
 from seqsync.torch._split.short import tokens
+from seqsync.torch._split.short.demand import layers_of
 
 _LARGE_LOGITS = 1 << 26  # elements, which take 256 MiB in float32
 
@@ -28,6 +29,10 @@ def layers_like(module: nn.Module, shape: tuple[int, int]) -> tuple[nn.Linear, .
     classes, width = shape
     layers = (x for x in module.modules() if isinstance(x, nn.Linear) and _is_ordinary(x))
     wide = [x for x in layers if x.out_features == classes]
+    if not sizes.is_head(classes, width):
+        # A block's projection may have this shape. FSDP2's hooks would miss its deferred result.
+        inner = {x for layer in layers_of(module) for x in layer.modules()}
+        wide = [x for x in wide if x not in inner]
     if not any(x.in_features == width for x in wide):
         return ()
     return tuple(x for x in wide if x.in_features == width or sizes.is_head(classes, x.in_features))

@@ -15,17 +15,17 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-from seqsync.torch._core.averaging import owners
 from seqsync.torch._models.cost import AssumedTransformer
 from seqsync.torch._models.record import RecordedCall
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._split.short import head
-from seqsync.torch._split.short.demand import LOGIT_BYTES, Demand, Scale
+from seqsync.torch._split.short.demand import LOGIT_BYTES, Demand, Scale, WeightBytes
 from seqsync.torch._split.short.tokens import Sizes, TokenCounts
 
 # Bytes at the peak. A turn has only the first kind, but a whole call may have all.
 _FEATURE_BYTES = 64  # for a token and a feature: the least that a layer's backward pass needs
-_MASK_BYTES = 3  # for a pair of tokens: a flag, and the bias that PyTorch makes of it
+_BIAS_BYTES = 2  # for a pair of tokens: what PyTorch makes of a flag in a mask
+_MASK_BYTES = 1 + _BIAS_BYTES
 _SCORE_BYTES = 12  # for a pair and a head: the score, its softmax and a gradient
 _POSITIONS = 8  # later calls before one backward pass count as the last of these
 _LONGER = 1.5  # times the tokens of the measured turn, from which on another one is measured
@@ -60,6 +60,7 @@ class Limits:
         self._head: tuple[int, int] | None = None  # the classes and the width of deferred logits
         self._pair_cost = 0.0  # the memory of a pair of tokens, over that of a token
         self._pair_bytes = 0
+        self._kv_bytes = 0  # of a token in one layer, with K/V for each head of queries
         self._is_compiled = False
         self._first_call = next(_events)
         self._latest_turn = 0
@@ -86,6 +87,9 @@ class Limits:
         for width, pair_bytes in _bytes_of_pairs(call):
             self._pair_bytes = max(self._pair_bytes, pair_bytes)
             self._pair_cost = max(self._pair_cost, pair_bytes / (_FEATURE_BYTES * width))
+        for layer in call.runtime.jobs.layers:
+            nbytes = layer.heads * (layer.dim + layer.value_dim) * layer.dtype.itemsize
+            self._kv_bytes = max(self._kv_bytes, nbytes)
         self._is_compiled |= bool(call.graphs)
 
     def is_worth_measuring(self, sizes: Sizes) -> bool:
@@ -100,22 +104,29 @@ class Limits:
         has_attention = max(call.attended_tokens, default=0) > call.group.size
         if has_attention:
             tokens = min(tokens, max(call.first_tokens, *call.attended_tokens))
+        whole = footprint.whole
         if call.graphs:  # whose inner tensors nothing has seen
             hidden = tokens * self.transformer.width * _FEATURE_BYTES / 4
-            footprint.largest_tensor = max(footprint.largest_tensor, hidden)
-        uncounted = max(allocated - (footprint.saved + footprint.other).kept, 0)
+            whole.largest_tensor = max(whole.largest_tensor, hidden)
+            whole.largest_gradient = max(whole.largest_gradient, hidden)
+        counted = (footprint.saved + footprint.other).kept - footprint.freed
+        uncounted = max(allocated - counted - sum(x.copied_bytes for x in footprint.losses), 0)
+        if footprint.is_partial:  # These bytes may be copies of weights, or hidden activations.
+            whole.kept += uncounted * call.group.size
+        earlier = self.demand
         self.demand = Demand(
             footprint,
             sizes,
             tokens,
             samples,
             call.group.size,
-            weight_copies=uncounted + _bytes_of_passing_gradients(call.context.module),
+            WeightBytes.of(call.context.module, uncounted),
             kv_cache=tokens * _cache_bytes_of_token(call),
             may_store_scores=not has_attention or self._pair_bytes > _MASK_BYTES,
-            script=self.demand.script * tokens / self.demand.tokens if self.demand else 0,
-            has_whole_logits=bool(self.demand and self.demand.has_whole_logits),
         )
+        if earlier and len(earlier.footprint.losses) == len(footprint.losses):
+            self.demand.script = earlier.script * tokens / earlier.tokens
+            self.demand.has_whole_logits = earlier.has_whole_logits
 
     def can_predict(self, sizes: Sizes, tokens: float) -> bool:
         """Returns whether a call is near enough to the measured turn for the next two methods."""
@@ -124,14 +135,25 @@ class Limits:
         return self._counts.keep_proportions(sizes, tokens)
 
     def bytes_of_whole(self, tokens: float, samples: int, defers_logits: bool) -> float:
+        """Counts a dense mask wherever padding would need one, since no shape shows padding."""
         assert self.demand
         scale = self._scale(tokens, samples)
-        pairs = self._pair_bytes * tokens**2 / samples
-        return pairs + self.demand.whole(scale, torch.is_grad_enabled(), defers_logits)
+        pairs = tokens**2 / samples if self._pair_bytes else 0
+        repeated = tokens * self._kv_bytes if self._pair_bytes else 0
+        attention = self._pair_bytes * pairs + repeated
+        if not torch.is_grad_enabled():
+            return self.demand.without_gradients(scale, defers_logits, attention)
+        # All layers share the flags, but each one without a checkpoint saves its own bias and K/V.
+        layers = self.demand.footprint.whole.saved_attentions
+        masks = pairs + layers * (_BIAS_BYTES * pairs + repeated)
+        attention += repeated - pairs  # with the gradients of K/V, and without the flags
+        return self.demand.with_gradients(scale, 1, defers_logits, attention, masks)
 
     def bytes_of_turn(self, tokens: float, samples: int, ranks: int) -> float:
+        """Counts K/V of all tokens, which a rank may receive."""
         assert self.demand
-        return self.demand.in_turn(self._scale(tokens, samples), ranks)
+        scale = self._scale(tokens, samples)
+        return self.demand.with_gradients(scale, ranks, True, tokens * self._kv_bytes)
 
     def _scale(self, tokens: float, samples: int) -> Scale:
         """Later turns may have shown that the measured one had fewer tokens than it seemed."""
@@ -183,15 +205,6 @@ class Limits:
     def heads_in(self, module: nn.Module) -> tuple[nn.Linear, ...]:
         """Returns the layers whose logits a whole call can defer."""
         return head.layers_like(module, self._head) if self._head and not self._is_compiled else ()
-
-
-def _bytes_of_passing_gradients(module: nn.Module) -> int:
-    """Counts the largest gradient before it is accumulated. FSDP and ZeRO-3 copy it twice."""
-    weights = owners.shaped_weights(module)
-    largest = max(
-        (shape.numel() * p.itemsize for shape, p in weights if p.requires_grad), default=0
-    )
-    return 3 * largest if owners.has_sharded_weights(module) else largest
 
 
 def _cache_bytes_of_token(call: SplitCall) -> int:
