@@ -9,7 +9,7 @@ import conftest
 import pytest
 from result_rows import argument_parser, at_least, exact_row, finish, print_rows
 
-from whole_jobs import jobs, report
+from whole_jobs import auto, jobs, report
 from whole_jobs.catalogue import RECIPES
 from whole_jobs.scaling import Scaling
 
@@ -25,23 +25,31 @@ def parse_options():
     form = parser.add_mutually_exclusive_group()
     form.add_argument("--check", action="store_true", help="also run at the extrapolated sizes")
     form.add_argument("--once", action="store_true", help="run one size, and extrapolate nothing")
+    form.add_argument("--auto", action="store_true", help="run drawn lengths in tight memory")
+    parser.add_argument("--steps", type=at_least(3), default=60, help="for --auto")
+    parser.add_argument("--seed", type=int, default=0, help="for --auto")
     parser.add_argument("--length", type=at_least(1))
     parser.add_argument("--layers", type=at_least(1))
     parser.add_argument("--why", action="store_true", help="list the lines that hold each peak")
     options = parser.parse_args()
-    if not options.once and (options.length or options.layers or options.why):
-        parser.error("--length, --layers and --why need --once")
-    options.gpus = options.gpus or ([2] if options.once else GPUS)
+    options.form = once if options.once else auto.rows if options.auto else table
+    if options.form is table and (options.length or options.layers):
+        parser.error("--length and --layers need --once or --auto")
+    if options.why and not options.once:
+        parser.error("--why needs --once")
+    options.gpus = options.gpus or (GPUS if options.form is table else [2])
+    if options.auto and 1 in options.gpus:
+        parser.error("--auto needs at least 2 GPUs")
     return options
 
 
-def once(name, options, run):
+def once(name, options, logs):
     recipe = RECIPES[name]
     size = options.length or recipe.length, options.layers or recipe.depths[-1]
 
     def printed_run(gpus, is_split):
         job = jobs.Job(name, gpus, is_split, *size)
-        result = run(job)
+        result = jobs.run(job, logs, options.why)
         report.print_run(job, result)
         return result
 
@@ -52,7 +60,8 @@ def once(name, options, run):
             yield from print_rows(report.rows_of_runs(f"{name} on {gpus}", plain, split))
 
 
-def table(name, options, run):
+def table(name, options, logs):
+    run = functools.partial(jobs.run, logs=logs)
     scaling = Scaling(name, run)
     yield from report.print_table(scaling, options.gpus)
     for gpus in sorted({*options.gpus} - {1}):
@@ -65,16 +74,15 @@ def main():
     options = parse_options()
     sys.stdout.reconfigure(line_buffering=True)
     conftest.DEADLINE_SECONDS = DEADLINE_SECONDS
-    if not options.once:
+    if options.form is table:
         print(report.METHOD)
     rows = []
     with tempfile.TemporaryDirectory() as folder:
         logs = options.logs or folder
         os.makedirs(logs, exist_ok=True)
-        run = functools.partial(jobs.run, logs=logs, finds_holders=options.why)
         for name in options.only:
             try:
-                rows += (once if options.once else table)(name, options, run)
+                rows += options.form(name, options, logs)
             except pytest.fail.Exception as failure:
                 print(failure, file=sys.stderr)
                 rows += print_rows([exact_row(f"{name}: failed jobs", 1, "jobs", target=0)])

@@ -1,5 +1,6 @@
 """Runs a recipe once, with a process for each mock GPU."""
 
+import functools
 import importlib
 import os
 import socket
@@ -39,9 +40,12 @@ class Job(NamedTuple):
     is_split: bool
     length: int
     layers: int
+    is_auto: bool = False
+    memory_mib: int = MEMORY_MIB
+    arguments: tuple[str, ...] = ()  # further ones of the recipe
 
     def __str__(self):
-        kind = "split" if self.is_split else "plain"
+        kind = "auto" if self.is_auto else "split" if self.is_split else "plain"
         size = f"{self.length} {RECIPES[self.name].unit}, {self.layers} layers"
         return f"{self.name}, {kind} on {self.gpus}, {size}"
 
@@ -61,14 +65,9 @@ class Result(NamedTuple):
         return self.last_step.peak - self.last_step.left
 
 
-def run(job, gpus=run_on_gpus, logs=None, finds_holders=False):
-    """Returns the job's `Result`. The ranks' output goes to a file in `logs`, if that is given."""
-    module = f"whole_jobs.recipes.{RECIPES[job.name].module}"
-    log = logs and Path(logs, "-".join(str(job).replace(",", "").split()) + ".log").resolve()
-    with tempfile.TemporaryDirectory() as folder:
-        arguments = job, module, folder, log, finds_holders
-        imports = module, *LATE_IMPORTS
-        by_rank = gpus(_rank, *arguments, workers=job.gpus, env=_variables(job), imports=imports)
+def run(job, logs=None, finds_holders=False):
+    """Returns the job's `Result`."""
+    by_rank = observe(job, functools.partial(Observer, job.is_split, finds_holders), logs)
     phases, steps, shares = zip(*by_rank, strict=True)
     return Result(
         {name: max((x[name] for x in phases), key=lambda x: x.peak) for name in phases[0]},
@@ -77,12 +76,24 @@ def run(job, gpus=run_on_gpus, logs=None, finds_holders=False):
     )
 
 
+def observe(job, new_observer, logs=None):
+    """Returns each rank's observations. Their output goes to a file in `logs`, if that is given."""
+    module = f"whole_jobs.recipes.{RECIPES[job.name].module}"
+    log = logs and Path(logs, "-".join(str(job).replace(",", "").split()) + ".log").resolve()
+    with tempfile.TemporaryDirectory() as folder:
+        arguments = job, module, folder, log, new_observer
+        imports = module, *LATE_IMPORTS
+        return run_on_gpus(
+            _rank, *arguments, workers=job.gpus, env=_variables(job), imports=imports
+        )
+
+
 def _variables(job):
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     return {
         **ranks.SETTINGS,
-        **mock_gpu.settings(memory_mib=MEMORY_MIB, longest_index=LONGEST_INDEX),
+        **mock_gpu.settings(memory_mib=job.memory_mib, longest_index=LONGEST_INDEX),
         "LOCAL_WORLD_SIZE": str(job.gpus),
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(port),
@@ -90,20 +101,20 @@ def _variables(job):
     }
 
 
-def _rank(job, module, folder, log, finds_holders):
+def _rank(job, module, folder, log, new_observer):
     recipe = RECIPES[job.name]
     os.chdir(folder)
     if log:
         with log.open("a") as file:
             os.dup2(file.fileno(), sys.stdout.fileno())
             os.dup2(file.fileno(), sys.stderr.fileno())
-    observer = common.log = Observer(job.is_split, finds_holders)
+    observer = common.log = new_observer()
     stand_ins.install()
     if job.is_split:
         if recipe.shards_weights:
             os.environ["SEQSYNC_SPLIT_CALLS"] = "all"
-        set_variable(job.gpus)
+        set_variable("auto" if job.is_auto else job.gpus)
     sys.argv = [module, f"--length={job.length}", f"--layers={job.layers}", *recipe.arguments]
+    sys.argv += job.arguments
     importlib.import_module(module).main()
-    observer.close()
-    return observer.phases, observer.operations, observer.reported_share
+    return observer.close()

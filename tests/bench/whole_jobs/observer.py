@@ -53,6 +53,7 @@ class Observer(common.Log):
 
     def close(self):
         self._tracing.close()
+        return self.phases, self.operations, self.reported_share
 
     def _end_step(self):
         self._tracing.close()

@@ -3,11 +3,14 @@
 import argparse
 import contextlib
 import os
+import random
 
 import torch
 
 STEPS = 2  # the first one creates the optimizer's state
 SHARDED_STEPS = 3  # with sharded weights, the second still differs from later ones
+VALIDATION_STEPS = 10  # between two validations
+LENGTH_RANGE = 16  # the longest drawn length over the shortest
 
 
 class Log:
@@ -36,11 +39,30 @@ def device():
     return torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 
 
-def start(description, **defaults):
+def lengths(options, count, validates=False):
+    """Returns the lengths of so many samples. Drawn ones are uniform in their logarithm."""
+    if options.seed is None:
+        return [options.length] * count
+    draws = random.Random(f"{options.seed} {validates}")
+    return [round(options.length / LENGTH_RANGE ** draws.random()) for _ in range(count)]
+
+
+def own_lengths(options, validates=False):
+    """Returns this rank's length for each step."""
+    return lengths(options, ranks() * options.steps, validates)[rank() :: ranks()]
+
+
+def validation_steps(options):
+    return min(options.steps, VALIDATION_STEPS)
+
+
+def start(description, steps=STEPS, **defaults):
     """Selects the GPU and returns the options. Each keyword adds one."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--length", type=int, required=True)
     parser.add_argument("--layers", type=int, required=True)
+    parser.add_argument("--steps", type=int, default=steps)
+    parser.add_argument("--seed", type=int, help="draw the lengths, up to --length")
     for name, value in defaults.items():
         parser.add_argument(f"--{name}", type=type(value), default=value)
     torch.cuda.set_device(device())

@@ -11,15 +11,18 @@ from whole_jobs.recipes import common, language
 SHARES = {"prompt": 0.75, "chosen": 0.25, "rejected": 0.2}
 
 
+def pairs(lengths):
+    return Dataset.from_dict(
+        {name: ["<unk>" * (int(x * share) - 1) for x in lengths] for name, share in SHARES.items()}
+    )
+
+
 def main():
     options = common.start(__doc__)
-    pair = {name: "<unk>" * (int(options.length * share) - 1) for name, share in SHARES.items()}
-    pairs = Dataset.from_list([pair])  # the sampler repeats it for all ranks
     trainer = DPOTrainer(
         language.qwen(options.layers),
-        args=DPOConfig(max_length=options.length, **language.TRAINING),
-        train_dataset=pairs,
-        eval_dataset=pairs,
+        args=DPOConfig(max_length=options.length, **language.training(options)),
+        **language.datasets(options, pairs),
         processing_class=language.tokenizer(),
         peft_config=language.lora(),
         callbacks=[language.Phases()],

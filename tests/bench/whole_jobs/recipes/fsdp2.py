@@ -16,7 +16,7 @@ def loss_of_next_batch(model, tokens):
 
 
 def main():
-    options = common.start(__doc__)
+    options = common.start(__doc__, common.SHARDED_STEPS)
     dist.init_process_group("nccl", device_id=common.device())
     model = language.qwen(options.layers)
     model.gradient_checkpointing_enable()
@@ -28,17 +28,18 @@ def main():
     common.log.watch(model)
     common.log.end_phase("load")
 
-    for step in range(common.SHARDED_STEPS):
-        loss_of_next_batch(model, options.length).backward()
+    for step, length in enumerate(common.own_lengths(options)):
+        loss_of_next_batch(model, length).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
         common.log.end_phase(f"step {step + 1}")
-
-    model.eval()
-    with torch.no_grad():
-        dist.all_reduce(loss_of_next_batch(model, options.length))
-    common.log.end_phase("validate")
+        if (step + 1) % common.validation_steps(options) == 0:
+            model.eval()
+            with torch.no_grad():
+                dist.all_reduce(loss_of_next_batch(model, common.own_lengths(options, True)[step]))
+            model.train()
+            common.log.end_phase("validate")
 
     # The weights are gathered, but not written.
     get_model_state_dict(model, options=StateDictOptions(full_state_dict=True, cpu_offload=True))

@@ -18,8 +18,8 @@ def main():
             num_layers=double, num_single_layers=options.layers - double
         )
 
-    def loss_of_next_batch(model):
-        latents = video.cached_latents(options.length)
+    def loss_of_next_batch(model, frames):
+        latents = video.cached_latents(frames)
         with common.on_gpu():
             conditions = {
                 "timestep": torch.rand(1) * 1000,
@@ -30,7 +30,7 @@ def main():
             }
         return F.mse_loss(model(latents, **conditions).sample.float(), latents.float())
 
-    video.train(model, loss_of_next_batch)
+    video.train(options, model, loss_of_next_batch)
 
 
 if __name__ == "__main__":

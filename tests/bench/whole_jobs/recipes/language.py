@@ -16,15 +16,14 @@ SIZES = {
     "head_dim": 128,
     "max_position_embeddings": 2**21,
 }
+DRAWN_VALIDATION_BATCHES = 4
 TRAINING = {
     "output_dir": "out",
     "bf16": True,
     "gradient_checkpointing": True,
     "per_device_train_batch_size": 1,
     "per_device_eval_batch_size": 1,
-    "max_steps": common.STEPS,
     "eval_strategy": "steps",
-    "eval_steps": common.STEPS,
     "save_strategy": "no",
     "logging_steps": 1,
     "report_to": "none",
@@ -43,6 +42,19 @@ class Phases(transformers.TrainerCallback):
 
     def on_evaluate(self, *_, **__):
         common.log.end_phase("validate")
+
+
+def training(options):
+    return TRAINING | {"max_steps": options.steps, "eval_steps": common.validation_steps(options)}
+
+
+def datasets(options, of_lengths):
+    """Returns a trainer's arguments for its samples, which the function `of_lengths` makes."""
+    batches = 1 if options.seed is None else DRAWN_VALIDATION_BATCHES
+    return {
+        "train_dataset": of_lengths(common.lengths(options, common.ranks() * options.steps)),
+        "eval_dataset": of_lengths(common.lengths(options, common.ranks() * batches, True)),
+    }
 
 
 def qwen(layers):

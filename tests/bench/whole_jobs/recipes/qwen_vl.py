@@ -71,11 +71,10 @@ def main():
     trainer = transformers.Trainer(
         get_peft_model(model, language.lora(["q_proj", "k_proj", "v_proj", "o_proj"])),
         transformers.TrainingArguments(
-            remove_unused_columns=False, dataloader_pin_memory=False, **language.TRAINING
+            remove_unused_columns=False, dataloader_pin_memory=False, **language.training(options)
         ),
-        data_collator=lambda _: batch(model.config, options.length),
-        train_dataset=range(common.ranks() * common.STEPS),
-        eval_dataset=range(common.ranks()),
+        data_collator=lambda frames: batch(model.config, *frames),
+        **language.datasets(options, list),
         callbacks=[language.Phases()],
     )
     trainer.train()

@@ -6,21 +6,20 @@ from trl import SFTConfig, SFTTrainer
 from whole_jobs.recipes import common, language
 
 
-def documents(count, tokens):
-    ids = [language.document(tokens).numpy() for _ in range(count)]
+def documents(lengths):
+    ids = [language.document(tokens).numpy() for tokens in lengths]
     return Dataset.from_dict({"input_ids": ids, "labels": ids})
 
 
 def main():
     options = common.start(__doc__)
     config = SFTConfig(
-        max_length=None, dataset_kwargs={"skip_prepare_dataset": True}, **language.TRAINING
+        max_length=None, dataset_kwargs={"skip_prepare_dataset": True}, **language.training(options)
     )
     trainer = SFTTrainer(
         language.qwen(options.layers),
         config,
-        train_dataset=documents(common.ranks() * common.STEPS, options.length),
-        eval_dataset=documents(common.ranks(), options.length),
+        **language.datasets(options, documents),
         processing_class=language.tokenizer(),
         peft_config=language.lora(),
         callbacks=[language.Phases()],

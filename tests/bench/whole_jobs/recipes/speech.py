@@ -22,27 +22,29 @@ SIZES = {
 
 
 class Recognizer(lightning.LightningModule):
-    def __init__(self, seconds, layers):
+    def __init__(self, options):
         super().__init__()
-        self.seconds = seconds
+        self.lengths = common.own_lengths(options)
+        self.validation_lengths = common.own_lengths(options, True)
         with common.on_gpu(torch.float32):
-            self.model = Wav2Vec2ForCTC(Wav2Vec2Config(num_hidden_layers=layers, **SIZES))
+            self.model = Wav2Vec2ForCTC(Wav2Vec2Config(num_hidden_layers=options.layers, **SIZES))
         self.model.freeze_feature_encoder()
         self.model.gradient_checkpointing_enable()
 
-    def loss_of_next_batch(self):
-        audio = torch.randn(1, self.seconds * SAMPLE_RATE, device=self.device)
+    def loss_of_next_batch(self, seconds):
+        audio = torch.randn(1, seconds * SAMPLE_RATE, device=self.device)
         labels = torch.randint(1, 30, (1, LABELS), device=self.device)
         scores = self.model(audio).logits.float().log_softmax(-1).transpose(0, 1)
         return F.ctc_loss(scores, labels, [len(scores)], [LABELS])
 
     def training_step(self, *_):
-        loss = self.loss_of_next_batch()
+        loss = self.loss_of_next_batch(self.lengths[self.global_step])
         self.log("loss", loss)
         return loss
 
     def validation_step(self, *_):
-        self.log("validation", self.loss_of_next_batch(), sync_dist=True)
+        loss = self.loss_of_next_batch(self.validation_lengths[self.global_step - 1])
+        self.log("validation", loss, sync_dist=True)
 
     def configure_optimizers(self):
         return torch.optim.AdamW(common.trainable(self), 1e-5)
@@ -66,14 +68,15 @@ def main():
         strategy="ddp",
         precision="bf16-mixed",
         max_epochs=1,
+        val_check_interval=common.validation_steps(options),
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
     )
     trainer.fit(
-        Recognizer(options.length, options.layers),
-        DataLoader(range(common.ranks() * common.STEPS)),
+        Recognizer(options),
+        DataLoader(range(common.ranks() * options.steps)),
         DataLoader(range(common.ranks())),
     )
     trainer.save_checkpoint("last.ckpt", weights_only=True)

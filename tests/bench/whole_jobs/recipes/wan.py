@@ -1,6 +1,6 @@
 """A LoRA on Wan 2.1 14B, with its VAE and UMT5-XXL on the GPU. The length is in latent frames.
 
-Each rank encodes one clip and its prompt, and uses them in all steps.
+Each rank encodes one clip and its prompt, and uses them, or the first frames, in all steps.
 """
 
 import functools
@@ -34,15 +34,16 @@ def main():
         common.log.end_phase("encode")
         return latents, text
 
-    def loss_of_next_batch(model):
+    def loss_of_next_batch(model, frames):
         latents, text = encoded()
+        latents = latents[:, :, :frames]
         noise = torch.randn_like(latents)
         sigma = torch.rand(1, device=latents.device)
         noisy = ((1 - sigma) * latents + sigma * noise).to(latents.dtype)
         prediction = model(noisy, sigma * 1000, text).sample
         return F.mse_loss(prediction.float(), (noise - latents).float())
 
-    video.train(model, loss_of_next_batch)
+    video.train(options, model, loss_of_next_batch)
 
 
 if __name__ == "__main__":

@@ -21,18 +21,16 @@ DEEPSPEED = {
 }
 
 
-def documents(count, tokens):
-    return [dict.fromkeys(("input_ids", "labels"), language.document(tokens)) for _ in range(count)]
+def documents(lengths):
+    return [dict.fromkeys(("input_ids", "labels"), language.document(x)) for x in lengths]
 
 
 def main():
-    options = common.start(__doc__)
-    steps = dict.fromkeys(("max_steps", "eval_steps"), common.SHARDED_STEPS)
+    options = common.start(__doc__, common.SHARDED_STEPS)
     trainer = Trainer(
         language.qwen(options.layers),
-        TrainingArguments(deepspeed=DEEPSPEED, **language.TRAINING | steps),
-        train_dataset=documents(common.ranks() * common.SHARDED_STEPS, options.length),
-        eval_dataset=documents(common.ranks(), options.length),
+        TrainingArguments(deepspeed=DEEPSPEED, **language.training(options)),
+        **language.datasets(options, documents),
         callbacks=[language.Phases()],
     )
     trainer.train()
