@@ -24,7 +24,7 @@ import logging
 import math
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from seqsync import _c, _session, _waits
@@ -37,6 +37,8 @@ _RETRY_SECONDS = 0.02  # between two votes, and at first between two attempts to
 _SERVICE_SECONDS = 120.0  # for a shared daemon to come back; a silent node gets as long
 _PRIVATE_SECONDS = 60.0
 _EXIT_SECONDS = 5.0
+_LOCK_SECONDS = 0.2  # between two looks at whether the job still runs
+_VOTE = 255  # what the run's thread brings to a meeting
 
 on_poll: list[Callable[[Session], None]] = []
 summed_bytes = 0
@@ -55,9 +57,45 @@ def start(owner: str) -> Session:
     return _run.session
 
 
-def usable_session() -> Session | None:
-    """Returns the run's session, unless it has none or a daemon is restarting."""
-    return _run.session if _run and gate.is_open() else None
+def usable_job(ranks: int) -> int:
+    """Returns the number on which the `ranks` have agreed as their job formed, or else 0."""
+    is_usable = _run and _run.session.world_size == ranks and not _run.is_asked_to_pause
+    return _run.number if _run and is_usable else 0
+
+
+@contextlib.contextmanager
+def borrowed(number: int) -> Iterator[Session]:
+    """Keeps the run's thread off the job with `number`. It raises only if that job has ended."""
+    while (run := _run) and run.number == number:
+        if run.session.lock.acquire(timeout=_LOCK_SECONDS):
+            try:
+                if run.number == number:
+                    yield run.session
+                    return
+            finally:
+                run.session.lock.release()
+    raise Error("the run's job has ended", "JOB_FAILED")
+
+
+def meet(session: Session, value: int) -> bytes:
+    """Returns each rank's `value`, once all have `borrowed` the job. Collective.
+
+    On some ranks, the run's thread may have come first with a vote. It then gives way.
+    """
+    while _VOTE in (values := _gather_byte(session, value)):
+        pass
+    return values
+
+
+def _gather_byte(session: Session, value: int) -> bytes:
+    return _gather_bytes(session, bytes([value]), [1] * session.world_size)
+
+
+def _gather_bytes(session: Session, data: bytes, sizes: list[int]) -> bytes:
+    result = ctypes.create_string_buffer(sum(sizes))
+    counts = (ctypes.c_int64 * len(sizes))(*sizes)
+    session.call("all_gather", session, None, data, result, counts, None, _c.U8)
+    return result.raw
 
 
 def local_ranks() -> int:
@@ -86,6 +124,8 @@ class _RunJob:
         session.ledger.close()  # its waits are no part of a deadlock of the script
         self.session = session
         self.nodes = self._gather_numbers(session.query("session_node", session))  # of each rank
+        self.number = self._agree_on_number()  # 0 once the job has ended
+        self.is_asked_to_pause = False
         limit = _SERVICE_SECONDS if session.is_on_shared_daemon else _PRIVATE_SECONDS
         self._timeout = min(limit, session.step_timeout)
         self._stopped = threading.Event()
@@ -127,12 +167,14 @@ class _RunJob:
         is_paused = False
         try:
             while True:
-                is_asked = _is_asked_to_pause(session, is_paused)
+                is_asked = self.is_asked_to_pause = _is_asked_to_pause(session, is_paused)
                 if is_asked and not is_paused:
                     is_paused = self._vote()
                 self._report()
                 self._stopped.wait(_RETRY_SECONDS if is_asked else POLL_SECONDS)
         except Error as error:
+            self.number = 0
+            self.is_asked_to_pause = False
             return error
 
     def _report(self) -> None:
@@ -141,8 +183,11 @@ class _RunJob:
 
     def _vote(self) -> bool:
         """Returns whether no rank has a hold, and then leaves the gate closed. Collective."""
-        self._gather_numbers(0)  # so that no gate is closed while a rank's thread is late
-        are_all_idle = all(self._gather_numbers(gate.close_if_unused()))
+        with self.session.lock:
+            # No gate is closed while a rank's thread is late, or another has borrowed the job.
+            if set(_gather_byte(self.session, _VOTE)) != {_VOTE}:
+                return False
+            are_all_idle = all(self._gather_numbers(gate.close_if_unused()))
         if not are_all_idle:
             gate.delay()
         return are_all_idle
@@ -174,22 +219,22 @@ class _RunJob:
             session.ledger.forget_unfinished(tallies)
             with contextlib.suppress(Error):  # its next use raises that error
                 session.reconnect(lambda: self.session.call("collective_check", self.session))
-        self._gather_numbers(0)  # which fails if a daemon was lost again
+        self.number = self._agree_on_number()  # which fails if a daemon was lost again
         return True
 
+    def _agree_on_number(self) -> int:
+        return 1 + self._gather_numbers(int.from_bytes(os.urandom(4), "little"))[0]
+
     def _gather_numbers(self, number: int) -> list[int]:
-        data = self._gather_bytes(number.to_bytes(4, "little"), [4] * self.session.world_size)
+        data = self._gather_parts(number.to_bytes(4, "little"), [4] * self.session.world_size)
         return [int.from_bytes(each, "little") for each in data]
 
     def _gather(self, value: object) -> list[Any]:
         data = json.dumps(value).encode()
-        return list(map(json.loads, self._gather_bytes(data, self._gather_numbers(len(data)))))
+        return list(map(json.loads, self._gather_parts(data, self._gather_numbers(len(data)))))
 
-    def _gather_bytes(self, data: bytes, sizes: list[int]) -> list[bytes]:
-        result = ctypes.create_string_buffer(sum(sizes))
-        counts = (ctypes.c_int64 * len(sizes))(*sizes)
-        self.session.call("all_gather", self.session, None, data, result, counts, None, _c.U8)
-        return list(map(io.BytesIO(result.raw).read, sizes))
+    def _gather_parts(self, data: bytes, sizes: list[int]) -> list[bytes]:
+        return list(map(io.BytesIO(_gather_bytes(self.session, data, sizes)).read, sizes))
 
 
 def _stop() -> None:

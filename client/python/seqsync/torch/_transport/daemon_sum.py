@@ -1,7 +1,7 @@
 """Has the daemon sum a tensor over all ranks, in chunks that pass through a small shared buffer.
 
-It uses the run's job, and has the buffer only during a backward pass. So it takes no job from the
-turns, and no shared memory from the next call.
+It uses the run's job, and has a large buffer only during a backward pass. So it takes no job from
+the turns, and little shared memory from the next call.
 """
 
 from __future__ import annotations
@@ -9,13 +9,11 @@ from __future__ import annotations
 import contextlib
 import ctypes
 from collections import deque
-from collections.abc import Iterator
 
 import torch
 from torch import Tensor
 
 from seqsync import _c, _run_job
-from seqsync._patching import patched
 from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._plan.shapes import FLOATS
@@ -25,7 +23,7 @@ from seqsync.torch._plan.shapes import FLOATS
 SPARE_BYTES = 16 << 20
 _CHUNK_BYTES = 1 << 20
 _CHUNKS_IN_FLIGHT = 3
-_LOCK_SECONDS = 2.0  # the run's thread may wait for a rank whose sum has the lock there
+_KEPT_BYTES = 64 << 10  # such a buffer costs more to create than to sum
 
 
 def can_take(x: Tensor) -> bool:
@@ -39,65 +37,47 @@ def bytes_for(x: Tensor) -> int:
     return min(x.nbytes, _CHUNKS_IN_FLIGHT * _CHUNK_BYTES)
 
 
-@contextlib.contextmanager
-def _locked(session: Session | None) -> Iterator[Session]:
-    if session is None or not session.lock.acquire(timeout=_LOCK_SECONDS):
-        raise Error("the run's job is not available", "JOB_FAILED")
-    try:
-        yield session
-    finally:
-        session.lock.release()
-
-
 class SharedBuffer:
-    """Is memory that the daemon reads and writes in place, for sums over so many `ranks`."""
+    """Is memory that the daemon reads and writes in place."""
 
     _session: Session
 
-    def __init__(self, ranks: int) -> None:
-        self._ranks = ranks
+    def __init__(self) -> None:
         self._handle = ctypes.c_void_p()
-        self._connection: object = None  # with which the memory ends
+        self._job = 0  # with which the memory ends
         self._address = 0
         self._size = 0
 
-    @contextlib.contextmanager
-    def ready(self, size: int) -> Iterator[None]:
-        """Surrounds a sum that needs `size` bytes. It raises `Error` if the daemon cannot serve.
-
-        The block has the lock of the run's session. So the run's thread can neither agree to a
-        restart nor reconnect, and once all ranks are inside, none of its collectives is under way.
-        """
-        with _locked(_run_job.usable_session()) as session:
-            if session.world_size != self._ranks:
-                raise Error("the run's job has the ranks of an earlier process group")
-            session.call("collective_check", session)
-            if self._size < size or self._connection is not session.connection:
-                self.free()
+    def reserve(self, job: int, size: int) -> None:
+        """Gets at least `size` bytes in the run's `job`, or raises `Error`."""
+        if self._size < size or self._job != job:
+            self.free()
+            with _run_job.borrowed(job) as session:
                 session.call("buffer_create", session, size, ctypes.byref(self._handle))
-                self._session = session
-                self._connection = session.connection
                 self._address = _c.function("buffer_data")(self._handle)
-                self._size = size
-            yield
+            self._session = session
+            self._job = job
+            self._size = size
 
     def free(self) -> None:
-        """Gives the memory back to the daemon, unless the run's thread keeps the session locked."""
         if self._size:
-            with contextlib.suppress(Error), _locked(self._session) as session:
-                if self._connection is session.connection:
-                    _c.function("buffer_free")(self._handle)
-                self._size = 0
+            self._size = 0
+            with contextlib.suppress(Error), _run_job.borrowed(self._job):
+                _c.function("buffer_free")(self._handle)
 
-    def sum(self, x: Tensor, seconds: float) -> int:
+    def free_if_large(self) -> None:
+        if self._size > _KEPT_BYTES:
+            self.free()
+
+    def sum(self, x: Tensor) -> int:
         """Sums `x` in place, and returns the number of elements that have their sums. Collective.
 
-        If the job fails, as when a wait lasts `seconds`, the elements behind those are unchanged.
+        If the job fails, the elements behind those are unchanged. If any rank has all sums, no
+        other lacks more than `bytes_for(x)`.
         """
         in_flight: deque[ctypes.c_void_p] = deque()
         begun = done = 0  # in bytes
-        deadline = seconds, "for a sum of gradients"
-        with contextlib.suppress(Error), patched(self._session.ledger, "deadline", deadline):
+        with contextlib.suppress(Error):
             while done < x.nbytes:
                 while begun < x.nbytes and len(in_flight) < _CHUNKS_IN_FLIGHT:
                     in_flight.append(self._begin(x, begun))

@@ -3,22 +3,26 @@
 Note [Who sums a bucket]
 Each bucket takes these steps, in DDP's order:
 
-1. The backward pass starts an all-reduce of one number in the script's group, where DDP would have
-   started that of the bucket. So a late rank is waited for with the script's timeout, and the code
-   that watches the script's collectives sees as many as without the daemon.
-2. The ranks tell each other whether they have a daemon, and a buffer in its shared memory.
-3. If all have, the daemon sums the bucket in place, from its start.
-4. The ranks tell each other how far they have come. After a failure, as when a daemon has crashed,
-   the furthest rank sends its sums to the others. No rank has changed the rest of its bucket, so
-   Gloo sums that.
+1. The backward pass starts a small all-reduce in the script's group, where DDP would have started
+   that of the bucket. So a late rank is waited for with the script's timeout, and the code that
+   watches the script's collectives sees as many as without the daemon. It also shows whether all
+   ranks still have the job on which they have once agreed. If not, Gloo sums the bucket.
+2. The ranks meet in that job, have the daemon sum the bucket in place, and meet again. A rank that
+   gets through the second meeting knows that all have their sums.
+3. Any other rank, as after a daemon's crash, posts in the script's store how far it has come. If it
+   has all sums, it adds the last of them and waits for nobody, since others may have gone on.
+4. If no rank has all sums, the furthest sends its own to the others. No rank has changed the rest
+   of its bucket, so Gloo sums that.
 
-Steps 2 and 4 use a Gloo group of their own, since the script may use its group at the same time.
+Gloo sums in a group of its own, since the script may use its group at the same time.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
+import json
 import os
 import queue
 import threading
@@ -33,6 +37,8 @@ from torch import Tensor
 from torch.futures import Future
 
 from seqsync import _run_job
+from seqsync._patching import patched
+from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._internals import compat
 from seqsync.torch._transport import daemon_sum
@@ -46,7 +52,7 @@ _READY, _FULL, _ABSENT = range(3)  # what a rank has found its daemon to be
 class _Request(NamedTuple):
     bucket: Tensor
     arrival: Any  # the all-reduce in the script's group
-    token: Tensor  # its result, which is random
+    token: Tensor  # its result: the number of each rank's job, and a random one
     result: Future[list[Tensor]]
 
 
@@ -60,7 +66,10 @@ class SumQueue:
         seconds = max(compat.group_timeouts(), default=dist.default_pg_timeout.total_seconds())
         self._timeout = timedelta(seconds=seconds)  # the script's, as for a sum of Gloo
         self._gloo: Any = None
-        self._buffer = daemon_sum.SharedBuffer(self._size)
+        self._store: Any = None
+        self._sums = 0  # that the daemon was asked for
+        self._finding = _READY  # in the latest of them
+        self._buffer = daemon_sum.SharedBuffer()
         self._has_room: bool | None = None
         self._first_pass_ended = threading.Event()
         # DDP waits for its buckets at the end of each pass, which bounds their number.
@@ -71,7 +80,9 @@ class SumQueue:
     @compat.unrecorded
     def submit(self, bucket: Tensor, group: Any) -> Future[list[Tensor]]:
         """Starts to sum `bucket` in place, and waits for no other rank. Collective."""
-        token = torch.tensor([int.from_bytes(os.urandom(5), "little")], device="cpu")
+        jobs = [0] * self._size
+        jobs[self._rank] = _run_job.usable_job(self._size)
+        token = torch.tensor([*jobs, int.from_bytes(os.urandom(5), "little")], device="cpu")
         result: Future[list[Tensor]] = Future()
         # C++ takes the exception of a future for its value, unless a callback has raised it.
         checked = result.then(lambda done: done.value())
@@ -86,7 +97,7 @@ class SumQueue:
     @compat.uncompiled
     def _end_pass(self) -> None:
         self._first_pass_ended.set()
-        self._tasks.put(self._buffer.free)
+        self._tasks.put(self._buffer.free_if_large)
 
     def stop(self) -> None:
         """Ends the thread, which would abort the process if it were inside PyTorch at the exit."""
@@ -97,15 +108,16 @@ class SumQueue:
     def _run(self) -> None:
         while task := self._tasks.get():
             task()
-        self._gloo = None
+        self._gloo = self._store = None
 
     def _serve(self, request: _Request) -> None:
         try:
             request.arrival.wait()
+            *jobs, token = request.token.tolist()
             if self._gloo is None:
-                self._connect(int(request.token))
+                self._connect(token)
             for part in request.bucket.detach().split(_PART_BYTES // request.bucket.itemsize):
-                self._sum(part)
+                self._sum(part, jobs[0] if len(set(jobs)) == 1 else 0)
         except Exception as error:
             request.result.set_exception(error)  # type: ignore[arg-type]
         else:
@@ -114,12 +126,12 @@ class SumQueue:
     def _connect(self, token: int) -> None:
         """Opens the Gloo group, and returns once no rank's turn can ask for shared memory."""
         # A restarted run may find the old store.
-        store = compat.store_for(f"sums/{token}")
+        self._store = compat.store_for(f"sums/{token}")
         self._first_pass_ended.wait(_FIRST_PASS_SECONDS)
-        self._gloo = dist.ProcessGroupGloo(store, self._rank, self._size, self._timeout)
+        self._gloo = dist.ProcessGroupGloo(self._store, self._rank, self._size, self._timeout)
 
-    def _sum(self, bucket: Tensor) -> None:
-        counts = self._sum_in_daemon(bucket)
+    def _sum(self, bucket: Tensor, job: int) -> None:
+        counts = [0] if self._has_room is False else self._sum_in_daemon(bucket, job)
         furthest = max(counts)
         _run_job.summed_bytes += furthest * bucket.itemsize
         if min(counts) < furthest:
@@ -127,55 +139,68 @@ class SumQueue:
         if furthest < len(bucket):
             self._gloo.allreduce([bucket[furthest:]]).wait()
 
-    def _sum_in_daemon(self, bucket: Tensor) -> list[int]:
+    def _sum_in_daemon(self, bucket: Tensor, job: int) -> list[int]:
         """Returns for each rank how many elements at the start of its bucket have their sums."""
-        if self._has_room is None:
-            self._look_for_room()
-        if not self._has_room:
+        if not job:
+            self._report("has Gloo sum the gradients while a daemon does not serve this run")
             return [0]
-        with contextlib.ExitStack() as stack:
-            if not self._are_all_ready(stack, daemon_sum.bytes_for(bucket)):
+        self._sums += 1
+        self._finding = _READY
+        count = 0
+        deadline = self._timeout.total_seconds(), "for a sum of gradients"
+        with (
+            contextlib.suppress(Error),
+            _run_job.borrowed(job) as session,
+            patched(session.ledger, "deadline", deadline),
+        ):
+            if self._has_room is None:  # Can all ranks have their spare memory at the same time?
+                self._reserve(session, job, daemon_sum.SPARE_BYTES)
                 self._buffer.free()
-                return [0]
-            count = self._buffer.sum(bucket, self._timeout.total_seconds())
-        counts = self._gather(count)
-        if min(counts) < len(bucket):
-            self._report("has Gloo complete a sum of gradients, since a daemon has failed in it")
-        return counts
-
-    def _look_for_room(self) -> None:
-        """Finds out whether all ranks can have their spare shared memory at the same time."""
-        with contextlib.ExitStack() as stack:
-            if self._are_all_ready(stack, daemon_sum.SPARE_BYTES):
+            self._reserve(session, job, daemon_sum.bytes_for(bucket))
+            count = self._buffer.sum(bucket)
+            if count == len(bucket):
                 self._has_room = True
-            self._buffer.free()
-        self._gather(0)  # so that all have given it back
+                _run_job.meet(session, _READY)
+                return [count]
+        self._buffer.free()
+        return self._recover(bucket, count)
 
-    def _are_all_ready(self, stack: contextlib.ExitStack, size: int) -> bool:
-        """Readies a buffer of `size` bytes until `stack` closes, and asks whether all have one."""
+    def _reserve(self, session: Session, job: int, size: int) -> None:
+        """Raises `Error` unless all ranks get a buffer of `size` bytes. Collective."""
         try:
-            stack.enter_context(self._buffer.ready(size))
-            answer = _READY
+            self._buffer.reserve(job, size)
         except Error as error:
-            answer = _FULL if error.code in ("NO_CAPACITY", "NO_MEMORY") else _ABSENT
-        answers = self._gather(answer)
-        if _FULL in answers:
+            self._finding = _FULL if error.code in ("NO_CAPACITY", "NO_MEMORY") else _ABSENT
+        if set(_run_job.meet(session, self._finding)) != {_READY}:
+            raise Error("a rank has no buffer for the sum")
+
+    def _recover(self, bucket: Tensor, count: int) -> list[int]:
+        """Follows a sum that has failed after `count` elements, and returns as `_sum_in_daemon`."""
+        store = dist.PrefixStore(f"failure {self._sums}", self._store)
+        tail_bytes = daemon_sum.bytes_for(bucket)
+        tail = bucket.data_ptr() + bucket.nbytes - tail_bytes
+        if count == len(bucket):
+            store.set("tail", ctypes.string_at(tail, tail_bytes))  # type: ignore[arg-type]
+        store.set(str(self._rank), json.dumps([count, self._finding]))
+        if count == len(bucket):
+            return [count]
+
+        keys = list(map(str, range(self._size)))
+        store.wait(keys, self._timeout)
+        counts, findings = zip(*(json.loads(store.get(key)) for key in keys), strict=True)
+        if len(bucket) in counts:
+            ctypes.memmove(tail, store.get("tail"), tail_bytes)
+            self._has_room = True
+            return [len(bucket)]
+        if _FULL in findings:
             self._has_room = False
             self._report(
                 f"has Gloo sum the gradients from now on, since the daemon of rank "
-                f"{answers.index(_FULL)} is short of shared memory; see [arena] in seqsync.conf"
+                f"{findings.index(_FULL)} is short of shared memory; see [arena] in seqsync.conf"
             )
-            return False
-        if _ABSENT in answers:
-            self._report("has Gloo sum the gradients while a daemon does not serve this run")
-            return False
-        return True
-
-    def _gather(self, value: int) -> list[int]:
-        values = torch.zeros(self._size, dtype=torch.int64, device="cpu")
-        values[self._rank] = value
-        self._gloo.allreduce([values]).wait()
-        return values.tolist()
+        else:
+            self._report("has Gloo complete a sum of gradients, since a daemon has failed in it")
+        return list(counts)
 
 
 _queues: weakref.WeakKeyDictionary[Any, SumQueue] = weakref.WeakKeyDictionary()
