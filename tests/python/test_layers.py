@@ -16,7 +16,7 @@ SOURCES = {
 }
 SESSION = "_holds _report _run_job _session _launching.launch _launching.progress _waits"
 LAYERS = "torch._plan torch._transport torch._kernels torch._core"
-EVERYWHERE = "torch._internals.compat", "torch._internals.fsdp1", "torch._internals.private_names"
+EVERYWHERE = [f"torch._internals.{name}" for name in ("compat", "fsdp1", "private_names", "tree")]
 BASIC = "errors _extensions _graphs _messages _packages _patches _patching".split()
 # The layers of `_split`, as its docstring lists them. Each imports only earlier ones.
 SPLIT_LAYERS = re.findall(r"^    (\w+)(?:/|\.py) ", SOURCES["torch._split.__init__"], re.M)
@@ -52,7 +52,7 @@ IMPORTS = {
 }
 USE_PRIVATE_TORCH = [
     f"torch._internals.{name}"
-    for name in "compat dynamo dynamo_loops dynamo_nodes fsdp1 fsdp1_state symbolic".split()
+    for name in "compat dynamo dynamo_loops dynamo_nodes fsdp1 fsdp1_state symbolic tree".split()
 ]
 FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"

@@ -17,5 +17,6 @@ def walk(first: Iterable[Any], enters: Callable[[Any], bool] | None = None) -> I
         node = pending.pop()
         if node not in seen and (enters is None or enters(node)):
             seen.add(node)
-            pending += [earlier for earlier, _ in node.next_functions]
+            for earlier, _ in node.next_functions:
+                pending.append(earlier)
             yield node

@@ -17,7 +17,7 @@ from turns.support import set_variable
 from _split import test_refusals
 from _split.support import PROBES, WIDTH, Job, Net
 from seqsync.torch._sharded import operand_log
-from seqsync.torch._split.state import new_memory
+from seqsync.torch._sharded.interop import new_memory
 
 pytestmark = pytest.mark.slow
 

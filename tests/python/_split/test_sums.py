@@ -161,6 +161,24 @@ def test_short_steps_beside_a_group_with_turns(launch, monkeypatch):
     check_sums(launch, {long_on_one_rank: 4}, workers=4)
 
 
+@expecting(whole=True)
+def derivative_of_a_short_call(job):
+    model = job.wrap()
+    x = job.batch(200)
+    job.backward(error(model(x), x), model)
+    job.step(model)
+    x = job.batch(40)
+    with model.no_sync():
+        (grad,) = torch.autograd.grad(error(model(x), x), model.module.last.weight)
+    job.log.append(grad.norm().item())
+
+
+@thorough
+def test_nothing_sums_the_derivative_of_a_short_call(launch, monkeypatch):
+    monkeypatch.setenv("SEQSYNC_SPLIT_ABOVE", "100")
+    check_sums(launch, {derivative_of_a_short_call: 1})
+
+
 @thorough
 def test_the_variable_keeps_gloo(launch, monkeypatch):
     monkeypatch.setenv("SEQSYNC_DAEMON_SUMS", "0")
@@ -227,7 +245,7 @@ def test_all_types_between_nodes(ranks, tmp_path):
 def test_gloo_completes_a_sum_whose_job_fails(launch):
     def main():
         lines, _ = compare_sums([usual])
-        session = _run_job.usable_session()
+        session = _run_job._run.session
         call = session.call
         calls = []
 
@@ -250,10 +268,37 @@ def test_gloo_completes_a_sum_whose_job_fails(launch):
 
 
 @thorough
+@pytest.mark.parametrize("last_call", [("collective_wait", 10), ("all_gather", 2)])
+def test_a_job_fails_when_one_rank_has_all_sums(launch, last_call):
+    """Rank 1 misses the last chunk, or the end of the meeting from which rank 0 goes on."""
+
+    def main():
+        compare_sums([usual])
+        session = _run_job._run.session
+        call = session.call
+        calls = []
+
+        def call_and_fail(name, *arguments):
+            call(name, *arguments)
+            calls.append(name)
+            if (name, calls.count(name)) == last_call:
+                dist.barrier()
+                if dist.get_rank() == 1:
+                    session.fail(RuntimeError("a fault"))
+                    session.check_usable()
+
+        with mock.patch.object(session, "call", call_and_fail):
+            assert summed_share(torch.float32) == 1
+        assert summed_share(torch.float32) == 0
+
+    launch(main)
+
+
+@thorough
 @pytest.mark.parametrize("node", [0, 1])
 def test_a_sum_survives_the_crash_of_a_daemon(launch, tmp_path, node):
     def crash_in_sum(service):
-        session = _run_job.usable_session()
+        session = _run_job._run.session
         call = session.call
         calls = []
 

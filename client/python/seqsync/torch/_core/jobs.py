@@ -31,6 +31,7 @@ from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.readings import LatestLoss
 from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.world import World
+from seqsync.torch._internals import tree
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.shapes import Batch, Bucket, Layer
 from seqsync.torch._plan.workload import Speeds
@@ -172,10 +173,7 @@ class Jobs:
     @property
     def device(self) -> torch.device:
         """The module's accelerator, or else the CPU."""
-        for parameter in self._settings.module.parameters():
-            if not (parameter.is_cpu or parameter.is_meta):
-                return parameter.device
-        return torch.device("cpu")
+        return tree.device_of(self._settings.module)
 
     # Opening and closing
 

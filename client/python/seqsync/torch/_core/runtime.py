@@ -159,7 +159,7 @@ class Runtime:
         gradients.queued &= compat.in_backward()  # a backward pass that raised leaves it set
         self.jobs.reopen_if_closed()
 
-        is_further_turn = self.weights.are_compared and not self.parameters.is_due(self.step_count)
+        is_further_turn = self.weights.are_compared
         parameters = {} if is_further_turn else self.parameters.by_name()
         values = compared()
         # In these cases, the running call has already compared the weights.

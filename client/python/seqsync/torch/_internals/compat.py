@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils.module_tracker import ModuleTracker
 
 from seqsync import _patches
-from seqsync.torch._internals import private_names, versions
+from seqsync.torch._internals import private_names, tree, versions
 from seqsync.torch._internals.versions import check_version as check_version
 from seqsync.torch._internals.versions import has_version as has_version
 from seqsync.torch._internals.versions import is_supported as is_supported
@@ -361,6 +361,7 @@ def unrecorded(function: F) -> F:
 
 
 function_modes: Callable[[], list[object]] = torch.overrides._get_current_function_mode_stack
+without_innermost_mode: Callable[[], Any] = torch.overrides._pop_mode_temporarily
 
 
 @contextlib.contextmanager
@@ -496,17 +497,28 @@ def accumulation_hooks(parameter: Tensor) -> list[Any]:
     return [*on_node, *hooks_after_accumulation(parameter)]
 
 
+_HOOK_TABLES = "seqsync: tables of hooks"  # a key in the metadata of an autograd node
+
+
 def gradient_hook_tables(parameter: Tensor, with_node: bool) -> list[dict[int, Any]]:
     """The tables of the Python hooks of `parameter`, and of its autograd node, that have any."""
     tables: list[Any] = [parameter._backward_hooks, parameter._post_accumulate_grad_hooks]
     if with_node:
-        with torch.enable_grad():
-            node = torch.autograd.graph.get_gradient_edge(parameter).node
-        for register in node.register_prehook, node.register_hook:
-            handle: Any = register(print)
-            with handle:
-                tables.append(handle.hooks_dict_ref())
+        node = node_of(parameter)
+        notes = node.metadata
+        if _HOOK_TABLES not in notes:  # A node keeps its tables, also while they are empty.
+            with node.register_prehook(print) as before, node.register_hook(print) as after:
+                notes[_HOOK_TABLES] = before.hooks_dict_ref(), after.hooks_dict_ref()
+        tables += notes[_HOOK_TABLES]
     return list(filter(None, tables))
+
+
+def node_of(leaf: Tensor) -> Any:
+    """The node that accumulates the gradient of `leaf`."""
+    if type(leaf) is nn.Parameter and (view := leaf.view_as(leaf).grad_fn):  # the short way
+        return view.next_functions[0][0]
+    with torch.enable_grad():
+        return torch.autograd.graph.get_gradient_edge(leaf).node
 
 
 def hooks_after_accumulation(parameter: Tensor) -> list[Any]:
@@ -707,18 +719,41 @@ def _fsdp_classes() -> tuple[type, ...]:
 
 
 def _fsdp_groups(root: nn.Module) -> Iterator[tuple[nn.Module, Any]]:
-    fsdp = _fsdp_classes()
-    for module in root.modules() if fsdp else ():
-        if isinstance(module, fsdp):
-            with private_names.FSDP.reading():
-                state = module._get_fsdp_state()  # type: ignore[operator]
-                groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
-            yield from ((module, group) for group in groups if group)
+    for module in tree.modules_of_class(root, _fsdp_classes()):
+        with private_names.FSDP.reading():
+            state = module._get_fsdp_state()  # type: ignore[operator]
+            groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
+        yield from ((module, group) for group in groups if group)
 
 
 def fsdp_groups(root: nn.Module) -> list[Any]:
     """The objects that gather and reduce the parameters of the FSDP2 modules in `root`."""
     return [group for _, group in _fsdp_groups(root)]
+
+
+FSDP_SCATTER = "_reduce_scatter_comm"  # the attribute that `set_custom_reduce_scatter` sets
+
+
+def scattered_weights(group: Any) -> list[Tensor]:
+    """The gathered weights whose gradients a group of FSDP2 will pass to its `FSDP_SCATTER`.
+
+    It is empty if the group has no such object, or if it computes in float16.
+    """
+    has_shards = getattr(group.mesh_info, "shard_mesh_size", 1) > 1
+    if not (hasattr(group, FSDP_SCATTER) and group.reduce_grads and has_shards):
+        return []
+    weights = [x._unsharded_param for x in group.fsdp_params if hasattr(x, "_unsharded_param")]
+    with private_names.FSDP.reading():
+        return (
+            [] if torch.float16 in (group._reduce_dtype, *(p.dtype for p in weights)) else weights
+        )
+
+
+def unreduced_gradients(group: Any) -> list[Tensor]:
+    """The gathered gradients that a group of FSDP2 has accumulated, as without gradient sync."""
+    grads = [p.grad for p in scattered_weights(group)]
+    grads += [getattr(x, "unsharded_accumulated_grad", None) for x in group.fsdp_params]
+    return list({id(x): x for x in grads if x is not None}.values())  # both may be one tensor
 
 
 def save_fsdp_phases(root: nn.Module) -> Callable[[], None]:
@@ -763,7 +798,7 @@ def _fsdp_parameter(module: nn.Module, group: Any, entry: Any) -> FsdpParameter:
 
 def is_marked_by_fsdp(modules: Iterable[nn.Module]) -> bool:
     """Whether FSDP1 or FSDP2 shards any of `modules`."""
-    return any("_is_fsdp_managed_module" in vars(module) for module in modules)
+    return bool([x for x in map(vars, modules) if "_is_fsdp_managed_module" in x])
 
 
 # torch.distributed

@@ -145,7 +145,7 @@ ESSENTIAL = Feature(
             distributed_c10d._world.pg_names""",
         "torch.nn.Module()": """
             _backward_hooks _backward_pre_hooks _buffers _call_impl _compiled_call_impl
-            _forward_hooks _forward_pre_hooks _is_full_backward_hook _parameters""",
+            _forward_hooks _forward_pre_hooks _is_full_backward_hook _modules _parameters""",
         "torch.nn.modules.module": """
             _global_backward_hooks _global_backward_pre_hooks _global_forward_hooks
             _global_forward_pre_hooks""",
@@ -188,7 +188,8 @@ FSDP = Feature(
         "torch.distributed.fsdp._fully_shard._fully_shard": "_get_fsdp_state",
         "torch.distributed.fsdp._fully_shard._fsdp_state": """
             _fsdp_param_groups|_fsdp_param_group _training_state""",
-        "torch.distributed.fsdp._fully_shard._fsdp_param_group": "_training_state fsdp_params",
+        "torch.distributed.fsdp._fully_shard._fsdp_param_group": """
+            _reduce_dtype _training_state fsdp_params""",
         "torch.distributed.fsdp._fully_shard._fsdp_param": """
             _module_info _unsharded_param mesh_info sharded_param""",
     },
@@ -253,7 +254,7 @@ TURNS = Feature(
         "torch.distributed.ProcessGroup": "_device_types",
         "torch.autograd": "_engine_run_backward grad_mode._unsafe_preserve_version_counter",
         "torch.distributed.distributed_c10d": "_new_process_group_helper",
-        "torch.nn.Module()": "_modules _non_persistent_buffers_set",
+        "torch.nn.Module()": "_non_persistent_buffers_set",
         "torch.nn.parallel.DistributedDataParallel": """
             _active_ddp_module _build_debug_param_to_name_mapping _build_params_for_reducer
             _ddp_init_helper _get_ddp_logging_data _post_forward""",
@@ -391,7 +392,9 @@ MATCHED = {
     "torch.distributed._composable.replicate": "_ReplicateState",
     "torch.distributed.ProcessGroup": "_allgather_base _get_backend _reduce_scatter_base",
     "torch.distributed.fsdp._fully_shard._fully_shard": "_is_fsdp_managed_module",
-    "torch.distributed.fsdp._fully_shard._fsdp_param_group": "RegisterPostBackwardFunction",
+    "torch.distributed.fsdp._fully_shard._fsdp_param_group": """
+        RegisterPostBackwardFunction _reduce_scatter_comm""",
+    "torch.distributed.fsdp._fully_shard._fsdp_param": "unsharded_accumulated_grad",
     "torch.distributed.fsdp._fully_shard._fsdp_collectives": "gradient_divide_factor",
     "torch.nn.attention": "_is_sdp_priority_order_active",
     "torch.nn.attention.flex_attention": "_flex_attention_hop_wrapper",

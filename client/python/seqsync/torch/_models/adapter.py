@@ -32,7 +32,7 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.consistency import replicas
 from seqsync.torch._core.consistency.handshakes import Intent
 from seqsync.torch._core.structure import map_tensors
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models import (
     agreement,
     compiled_layers,
@@ -77,6 +77,7 @@ before_parallelize: set[Callable[[nn.Module], None]] = set()
 
 class _Thread(threading.local):
     is_routed = False  # it is inside an outermost call, split or not
+    adapter: Adapter | None = None  # of that call
 
 
 _thread = _Thread()
@@ -132,18 +133,22 @@ def enter(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         return (
             yield from family_of(module).forward(module, args, kwargs, Hints(is_submodule=True))
         )
+    around = _thread.adapter
+    if around and module in around.members and around.is_idle() and block.current() is None:
+        return (yield args, kwargs)
     if adapter is None:
         adapter = _adapter_of_member(module)
     if adapter is None or adapter.is_busy or rows.is_recomputed_inside(module):
         return (yield args, kwargs)
-    was_routed = _thread.is_routed
+    _thread.adapter = adapter
     _thread.is_routed = True
     try:
         if outer := block.covering(module):
             return (yield from unrecorded(adapter.run_in_block(outer, module, args, kwargs)))
         return (yield from adapter.run(module, args, kwargs))
     finally:
-        _thread.is_routed = was_routed
+        _thread.adapter = around
+        _thread.is_routed = around is not None
 
 
 @in_graphs(enter)
@@ -242,6 +247,7 @@ class Adapter(AdapterState):
             wrap(root, _keep_wrapped, compat.CALL_METHOD)
         if self.context.runtime.tile_tokens:
             compiled_layers.prepare_for_tiles(model)
+        tree.forget()
         _adapters.add(self)
         if self.samples_differ:  # the script may never call the model itself
             self.context.runtime.note_call(self.per_rank)
@@ -310,6 +316,10 @@ class Adapter(AdapterState):
         in_split_call = self.latest is not None and self.latest.in_forward
         return in_split_call or self.in_unsplit_call
 
+    def is_idle(self) -> bool:
+        """Returns whether this thread's calls now run as without the adapter."""
+        return False
+
     def _generate(self, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         """Wraps `generate`, which is split only inside a `split` block."""
         args, kwargs = map_tensors(
@@ -358,6 +368,7 @@ class Adapter(AdapterState):
         if compat.in_transform() or compat.in_forward_ad():
             return (yield from unsplit_call.run_in_transform(self, module, args, kwargs))
 
+        tree.share()
         inputs = by_name(module.forward, args, kwargs)
         receiver = self._receiver(module)
         family = family_of(receiver)
@@ -451,7 +462,7 @@ class Adapter(AdapterState):
 
     def _why_unsplit(self, module: nn.Module, inputs: Inputs) -> str | None:
         """Returns the reason to run a call whole, or None to split it. It does not communicate."""
-        if any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers()))):
+        if tree.is_lazy(module):
             return "a lazy layer has not had its first call; call the model once before parallelize"
         is_root = module in self.roots
         if reason := family_of(self._receiver(module)).why_unsplit(inputs):

@@ -13,8 +13,6 @@ ones follow only for what differs.
 from __future__ import annotations
 
 import functools
-import itertools
-from collections.abc import Iterable
 from typing import NamedTuple
 
 import torch
@@ -33,13 +31,15 @@ from seqsync.torch._core.consistency.inputs import (
 from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.structure import Leaf, map_tensors, tensors_of
+from seqsync.torch._internals import compat
+from seqsync.torch._internals.tree import device_of as device_of
 from seqsync.torch._models import hooks, mismatches, outputs
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.mismatches import Modes
 from seqsync.torch._sharded.call import SplitCall, running
-from seqsync.torch._sharded.interop import block
+from seqsync.torch._sharded.interop import block, new_memory
 from seqsync.torch._sharded.lone_reads.reads import share
 from seqsync.torch._sharded.tensor import full_tensor, is_split
 
@@ -72,7 +72,7 @@ def begin_call(adapter: AdapterState, module: nn.Module, inputs: Inputs) -> Star
         modes = Modes.of(module)
         counts = _count_hooks(adapter)
         compared = functools.partial(_compared_at_start, adapter, module, inputs, modes, counts)
-        with block.planning_mode(module):
+        with new_memory.paused(), block.planning_mode(module):
             differing = runtime.prepare(compared=compared)
         if not differing & {"inputs", "modes"}:
             return Start(differing, counts)
@@ -107,6 +107,8 @@ def _compared_at_start(
     if not adapter.per_rank:
         leaves = _input_leaves(module, inputs)
         warn_of_hidden_data(leaves, "it cannot check that all ranks pass the same batch")
+        if not any(kind == "forward_pre" for _, kind in counts):  # a hook may write through `.data`
+            leaves = [_without_received_values(adapter, leaf) for leaf in leaves]
         descriptions = _describe_inputs(leaves, inputs)
     return {
         "inputs": descriptions,
@@ -116,12 +118,14 @@ def _compared_at_start(
     }
 
 
-def device_of(module: nn.Module, inputs: Iterable[Tensor]) -> torch.device:
-    """Returns the first accelerator that an input or a parameter is on, or else the CPU."""
-    for x in itertools.chain(inputs, module.parameters()):
-        if x.device.type not in ("cpu", "meta"):
-            return x.device
-    return torch.device("cpu")
+def _without_received_values(adapter: AdapterState, leaf: Leaf) -> Leaf:
+    """A checksum waits for the GPU, and a tensor that one rank has just sent to all needs none."""
+    path, x, in_object = leaf
+    if isinstance(x, Tensor) and id(x) in adapter.received:
+        position, writes = adapter.received[id(x)]
+        if writes == compat.write_count(x):
+            return Leaf(path, f"tensor {position} of the owner", in_object)
+    return leaf
 
 
 def _input_leaves(module: nn.Module, inputs: Inputs) -> list[Leaf]:

@@ -12,6 +12,8 @@ Inputs = dict[str, Any]  # the arguments of a call, by name
 
 def by_name(function: Method, args: Args, kwargs: Kwargs) -> Inputs:
     """Returns a call's arguments, the positional ones first. Those without a name get one."""
+    if not args:
+        return dict(kwargs)
     parameters = inspect.signature(function).parameters.values()
     names = [p.name for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
     names += [f"argument {i}" for i in range(len(names), len(args))]

@@ -22,7 +22,7 @@ from torch.utils.hooks import RemovableHandle
 
 from seqsync import _packages, _patches
 from seqsync.torch._core.structure import tensors_of
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.lone_reads.script_hook import ScriptHook
 
@@ -117,18 +117,19 @@ def is_parameter_hook_of_script(hook: object) -> bool:
 def count_hooks(model: nn.Module, with_parameters: bool) -> Counts:
     """Returns the number of the script's hooks at each place where this rank has any."""
     counts = {}
-    for path, module in [(_EVERY_MODULE, None), *model.named_modules()]:
+    paths = functools.cache(lambda: {x: path for path, x in model.named_modules()})
+    for module in None, *tree.modules(model):
         for kind, table in compat.hook_tables(module).items():
-            if not table:
-                continue
-            if count := sum(map(is_of_script, table.values())):
-                counts[_Place(path, kind)] = count
-    if not with_parameters:
-        return counts
-    for path, parameter in model.named_parameters():
-        if any(map(is_parameter_hook_of_script, compat.hooks_of(parameter))):
-            counts[_Place(path, "parameter")] = 1
+            if table and (count := sum(map(is_of_script, table.values()))):
+                counts[_Place(_EVERY_MODULE if module is None else paths()[module], kind)] = count
+    if with_parameters and any(map(_is_hooked, tree.all_parameters(model))):
+        named = model.named_parameters()
+        counts |= {_Place(path, "parameter"): 1 for path, p in named if _is_hooked(p)}
     return counts
+
+
+def _is_hooked(parameter: nn.Parameter) -> bool:
+    return any(map(is_parameter_hook_of_script, compat.hooks_of(parameter)))
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from torch import nn
 from seqsync.errors import Error
 from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
+from seqsync.torch._internals import tree
 from seqsync.torch._models import frameworks
 from seqsync.torch._sharded.interop import block
 from seqsync.torch._transport.group import Group
@@ -36,7 +37,7 @@ class Modes(NamedTuple):
 
     @classmethod
     def of(cls, module: nn.Module) -> Modes:
-        return cls(torch.is_grad_enabled(), bytes(bool(x.training) for x in module.modules()))
+        return cls(torch.is_grad_enabled(), bytes([bool(x.training) for x in tree.modules(module)]))
 
 
 def compare_modes(group: Group, module: nn.Module, modes: Modes) -> str | None:

@@ -21,6 +21,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from seqsync.errors import warn
 from seqsync.torch._core.consistency.descriptions import warn_of_hidden_data
 from seqsync.torch._core.structure import leaves_of, map_tensors
+from seqsync.torch._internals import tree
 from seqsync.torch._internals.compat import buffers_of, parameters_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Samples
@@ -81,7 +82,9 @@ def complete(
         )
         outputs = map_tensors(outputs, converter.convert)
     reads.share(converter.converted.values())
-    if samples is None and call.in_forward:
+    # The owner of a turn sends its gradients to all ranks, and only a hook could change them.
+    is_turn = running.turn is not None and running.turn.module is call.context.module
+    if samples is None and call.in_forward and (call.has_hooks or not is_turn):
         call.expect_equal_gradients(converter.final_outputs)
     return outputs
 
@@ -255,16 +258,19 @@ def _local_samples(
 def kept_in_attributes(model: nn.Module) -> dict[str, Tensor]:
     """Returns the sharded tensors that the forward pass has left in modules, as for logging."""
     kept: dict[str, Tensor] = {}
-    for path, module in model.named_modules():
+    for position, module in enumerate(tree.modules(model)):
         attributes = vars(module).copy()  # another thread may add one
         if Sharded in map(type, attributes.values()):
-            kept.update({f"{path}.{name}": x for name, x in attributes.items() if is_split(x)})
+            kept.update({f"{position}.{name}": x for name, x in attributes.items() if is_split(x)})
     return kept
 
 
 def unwrap_state(model: nn.Module) -> None:
     """A buffer or parameter that the call has replaced must be whole, for one rank to save."""
-    for module in model.modules():
+    if Sharded not in map(type, (*tree.buffers(model), *tree.all_parameters(model))):
+        return
+    tree.forget()
+    for module in tree.modules(model):
         buffers = buffers_of(module)
         for name, buffer in list(buffers.items()):
             if type(buffer) is Sharded:

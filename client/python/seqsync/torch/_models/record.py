@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from seqsync.errors import warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.gpu.idle_gpu import IdleProbes
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.counts import Counts, counting
 from seqsync.torch._models.module_tree import LAYERS
 from seqsync.torch._models.report import (
@@ -197,7 +197,7 @@ class StepRecord:
             return f"PyTorch {torch.__version__} does not show the tensors that autograd saves"
         if not self._has_ended and self._split.total() + self._unsplit.total() > _MEASURED_CALLS:
             return f"the step had over {_MEASURED_CALLS} calls without a backward pass"
-        if any(map(nn.parameter.is_lazy, module.parameters())):
+        if any(map(nn.parameter.is_lazy, tree.parameters(module))):
             return "a lazy layer had no weights yet"
         return None
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import tensors_of
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models import agreement, hooks, outputs
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import as_arguments
@@ -56,7 +56,7 @@ def run(
     call.reads = adapter.reads
     adapter.latest = call
     tensors = list(tensors_of(batch.inputs).values())
-    device = agreement.device_of(module, tensors)
+    device = tree.device_of(module, tensors)
     measurement = record.measurement(module)
     start = start or agreement.begin_prepared_call(adapter, device)
     streams_differ = "streams" in start.differing
@@ -66,6 +66,7 @@ def run(
         call.runtime.jobs.begin_log()
         with trusted(), call.surrounding_hooks(), entered(call):
             result = yield from _forward(call, family, module, batch, positional)
+        tree.share()
         call.end(_loss_of(result))
         small_bytes = 0 if in_block else _small_bytes(call, tensors)
         returned = tensors_of(result) if measurement else {}
@@ -95,7 +96,7 @@ def repeat(
     positional: int,
 ) -> Wrapping:
     """Recomputes a `call` of a `split` block, for the checkpoint around it. Collective."""
-    device = agreement.device_of(module, tensors_of(batch.inputs).values())
+    device = tree.device_of(module, tensors_of(batch.inputs).values())
     call.enter_backward()
     call.reads.before_collective()
     with streams.common(call.group, device), watching_plain_tensors():

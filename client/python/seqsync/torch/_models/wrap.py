@@ -28,7 +28,7 @@ from torch import nn
 
 from seqsync import _patches
 from seqsync._patching import patched
-from seqsync.torch._internals import compat, dynamo
+from seqsync.torch._internals import compat, dynamo, tree
 from seqsync.torch._models import compiled_layers
 from seqsync.torch._models.counts import compiled_modules
 from seqsync.torch._sharded.call import running
@@ -231,6 +231,8 @@ def _resume(resume: Callable[[Any], Arguments], value: list[object]) -> tuple[bo
         return False, resume(value.pop())
     except StopIteration as stop:
         return True, stop.value
+    finally:
+        tree.forget()
 
 
 def unrecorded(wrapping: Wrapping) -> Wrapping:

@@ -125,6 +125,7 @@ class SplitCall(Call):
         self.largest_untiled = 0, ""
         self.outside_parameters = Digest()  # those outside the model that the call has used
         self.parameters: set[int] = set()  # the ids of the model's
+        self.parameter_tables: list[Any] = []  # of its modules, in which FSDP replaces them
         self.hooked: set[int] = set()  # of those whose hooks need the whole gradient
         self.has_hooks = False  # of the script, on modules; they may differ between ranks
         self.surrounding_hooks: Callable[[], contextlib.AbstractContextManager[None]] = (

@@ -54,7 +54,7 @@ _PASSING = (
     *("seqsync.torch._sharded.tensor", "seqsync.torch._sharded.interop.custom"),
     *("seqsync.torch._sharded.interop.functions", "seqsync.torch._sharded.interop.xformers"),
     *("seqsync.torch._sharded.reporting.observer", "seqsync.torch._sharded.operand_log"),
-    "seqsync.torch._split.state.new_memory",
+    "seqsync.torch._sharded.interop.new_memory",
 )
 
 

@@ -30,7 +30,7 @@ import torch
 
 from seqsync._holds import Hold
 from seqsync.errors import Error
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._sharded.call import RunningTurn, running
 
 
@@ -131,6 +131,8 @@ class CallState:
                 f"a split call cannot go from the phase {self._phase.name} to {phase.name}; unless "
                 "two threads train the model at once, this is a fault in seqsync"
             )
+        if phase is not Phase.AGREEING:  # the script's code may run next
+            tree.forget()
         if phase in BUSY:
             self.hold = self.hold or Hold(self.model.sessions)
             self.hold.acquire()

@@ -100,9 +100,18 @@ def start_checksum(tensor: torch.Tensor) -> StartedChecksum:
     return [checksum_on_device(x) if x.is_cuda else checksum(x) for x in parts_of(tensor)]
 
 
-def finish_checksums(started: Sequence[StartedChecksum]) -> list[int]:
+def stack_checksums(started: Sequence[StartedChecksum]) -> torch.Tensor | None:
+    """Returns the parts that are on GPUs, if there are any."""
     sums = [x for parts in started for x in parts if isinstance(x, torch.Tensor)]
-    found = iter(torch.stack([x.to(sums[0].device) for x in sums]).tolist() if sums else ())
+    return torch.stack([x.to(sums[0].device) for x in sums]) if sums else None
+
+
+def finish_checksums(
+    started: Sequence[StartedChecksum], early: Download | None = None
+) -> list[int]:
+    """It waits for all work of the GPU, unless it gets an `early` copy of `stack_checksums`."""
+    sums = early.wait() if early else stack_checksums(started)
+    found = iter(() if sums is None else sums.tolist())
     results = []
     for parts in started:
         total = 0

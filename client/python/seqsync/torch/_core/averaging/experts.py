@@ -14,6 +14,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
+from seqsync.torch._internals import tree
 from seqsync.torch._internals.compat import FsdpParameter
 
 SHARD_REMEDY = "shard the weights with FSDP2 and the tokens with cp_size"
@@ -38,7 +39,12 @@ def pattern_of(module: nn.Module) -> str | None:
 
 
 def layers_of(model: nn.Module) -> list[nn.Module]:
-    return [module for module in model.modules() if pattern_of(module)]
+    return [
+        module
+        for module in tree.modules(model)
+        if "_seqsync_pattern" in (attributes := vars(module)) or "_is_expert_parallel" in attributes
+        if pattern_of(module)
+    ]
 
 
 def is_expert(parameter: Tensor) -> bool:

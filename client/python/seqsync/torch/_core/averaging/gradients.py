@@ -113,6 +113,7 @@ class Gradients:
         self._in_pass = in_pass  # whether a backward pass that has entered a step is running
         self._by_ddp: set[int] = set()
         self._by_ddp_is_spent = False  # the next forward pass replaces it
+        self.is_idle: Callable[[], bool] = lambda: False  # the running pass is this rank's own
         self.enabled = True  # False inside `no_sync`
         self.may_overlap = True  # or else NCCL gets the buckets only at the end of a pass
         self.wire_format = "f32"
@@ -204,10 +205,9 @@ class Gradients:
 
     def _register_hooks(self, trainable: list[nn.Parameter]) -> None:
         for p in trainable:
-            self._hooks[id(p)] = [
-                _WeakHook(p.register_hook, self._interceptor(p)),
-                _WeakHook(p.register_post_accumulate_grad_hook, self._accumulated),
-            ]
+            hooks = self._hooks[id(p)] = [_WeakHook(p.register_hook, self._interceptor(p))]
+            if self.averages:
+                hooks.append(_WeakHook(p.register_post_accumulate_grad_hook, self._accumulated))
             if p.grad is not None and compat.in_backward():
                 self._local.add(id(p))  # it may have arrived before the hooks
 
@@ -259,6 +259,8 @@ class Gradients:
         """A hook that averages what `torch.autograd.grad` returns, since it bypasses `.grad`."""
 
         def intercept(grad: Tensor | None) -> Tensor | None:
+            if self.is_idle():
+                return None
             if grad is None:
                 self._absent.add(id(leaf))
                 return None

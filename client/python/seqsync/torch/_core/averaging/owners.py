@@ -16,7 +16,7 @@ from seqsync._launching import launch
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.averaging import experts
 from seqsync.torch._core.structure import tensors_of
-from seqsync.torch._internals import compat, fsdp1
+from seqsync.torch._internals import compat, fsdp1, tree
 
 # Attributes of a parameter of which each rank has a shard, or its own expert.
 _MARKERS = (
@@ -50,11 +50,11 @@ def replicated_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Pa
 def _managed_by_fsdp(module: nn.Module, world_size: int) -> set[int]:
     """Returns the ids of the parameters that FSDP averages. Only SEQSYNC_SPLIT takes FSDP1."""
     if fsdp1.is_accepted(module):
-        return set(map(id, filter(fsdp1.is_managed, module.parameters())))
+        return set(map(id, filter(fsdp1.is_managed, tree.parameters(module))))
     sharded = list(compat.fsdp_parameters(module))
     experts.check_meshes(module, sharded, world_size)
     managed = {key for entry in sharded for key in entry.ids}
-    if not managed and compat.is_marked_by_fsdp(module.modules()):
+    if not managed and compat.is_marked_by_fsdp(tree.modules(module)):
         raise UnsupportedError(
             "the model is sharded by FullyShardedDataParallel (FSDP1), or by fully_shard on a "
             "module around it; use fully_shard (FSDP2), and pass seqsync the outermost module "
@@ -69,14 +69,16 @@ def is_partitioned(parameter: Tensor) -> bool:
 
 
 def uses_zero_3(module: nn.Module) -> bool:
-    return any(map(is_partitioned, module.parameters()))
+    return any(map(is_partitioned, tree.parameters(module)))
 
 
 def has_sharded_weights(module: nn.Module) -> bool:
     """Whether FSDP, ZeRO-3 or expert parallelism has parameters of `module`, with gradients."""
-    if experts.plain_parameters(module):
-        return True
-    return compat.is_marked_by_fsdp(module.modules()) or uses_zero_3(module)
+    return has_gathered_weights(module) or bool(experts.plain_parameters(module))
+
+
+def has_gathered_weights(module: nn.Module) -> bool:
+    return compat.is_marked_by_fsdp(tree.modules(module)) or uses_zero_3(module)
 
 
 def full_shape(parameter: Tensor) -> torch.Size:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -17,7 +18,7 @@ from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._internals.private_names import TURNS
 from seqsync.torch._models.adapter import Adapter, install_adapter, take_from_variable
 from seqsync.torch._models.arguments import Inputs
@@ -94,9 +95,12 @@ class TurnAdapter(Adapter):
         """Whether the script is inside `unsplit`, or a turn is inside `generate`."""
         return bool(vars(self).get("suspended"))
 
+    def is_idle(self) -> bool:
+        return self.is_watched and not (_is_in_turn() or process.is_verifying)
+
     def _generate(self, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         """Outside a turn, it suspends nothing, since another thread may train meanwhile."""
-        if self.is_watched and not (_is_in_turn() or process.is_verifying):
+        if self.is_idle():
             return (yield args, kwargs)
         return (yield from super()._generate(model, args, kwargs))
 
@@ -104,7 +108,7 @@ class TurnAdapter(Adapter):
         return own_device.hidden_in(inputs, streams.device_of(self.context.runtime.device))
 
     def run(self, module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
-        if self.is_watched and not (_is_in_turn() or process.is_verifying):
+        if self.is_idle():
             return (yield args, kwargs)  # a call inside this one may still take turns
         return (yield from super().run(module, args, kwargs))
 
@@ -130,6 +134,8 @@ class TurnAdapter(Adapter):
         is_turn = _is_in_turn() and not process.is_verifying
         loop_turn = process.loop_turn if is_turn else None
         _check_no_sync_batch_norm(module)
+        if self.is_watched:
+            self._confine_hooks()
         try:
             with loop_turn(module) if loop_turn else contextlib.nullcontext():
                 result = yield from super()._run_on_all_ranks(module, args, kwargs, inputs)
@@ -146,6 +152,16 @@ class TurnAdapter(Adapter):
         if is_turn and self.is_watched and self.latest:
             self.latest.is_differentiable = _is_in_turn
         return result
+
+    def _confine_hooks(self) -> None:
+        """Keeps this context's hooks on weights out of whole calls, and of other groups' turns."""
+        references = weakref.ref(self), weakref.ref(self.context)
+
+        def is_idle() -> bool:
+            adapter = references[0]()
+            return adapter is None or adapter.is_idle() or adapter.context is not references[1]()
+
+        self.context.runtime.backward.gradients.is_idle = is_idle
 
     def _warn_of_other_masks(self) -> None:
         will_run_whole = running.turn is not None and running.turn.needs_plain_masks
@@ -172,8 +188,9 @@ class PlainRunContext(Context):
 
 
 def _check_no_sync_batch_norm(module: nn.Module) -> None:
-    for name, layer in module.named_modules():
-        if isinstance(layer, nn.SyncBatchNorm) and layer.training:
+    for layer in tree.modules_of_class(module, nn.SyncBatchNorm):
+        if layer.training:
+            name = next(name for name, x in module.named_modules() if x is layer)
             raise UnsupportedError(
                 f"the SyncBatchNorm {name} needs the batches of all ranks at once, which turns "
                 "compute one after another; use BatchNorm, or put the layer in eval mode"

@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 from transformers import PreTrainedModel, masking_utils
 
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded.attention import masks
@@ -327,7 +327,7 @@ def guess(
 
     The guess only chooses the layout of the embeddings, so a wrong one changes no number.
     """
-    modules = list(model.modules())
+    modules = list(tree.modules(model))
     causal_flags = {bool(vars(m)["is_causal"]) for m in modules if "is_causal" in vars(m)}
     if 0 in shape or len(causal_flags) != 1 or not _has_one_planned_stack(modules):
         return None

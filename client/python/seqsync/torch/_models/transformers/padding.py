@@ -32,7 +32,7 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.averaging import experts, owners
 from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._internals import compat
-from seqsync.torch._models.agreement import device_of
+from seqsync.torch._internals.tree import device_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Hints
 from seqsync.torch._models.transformers import script_code

@@ -25,7 +25,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Hints
 from seqsync.torch._models.transformers import attention_functions, mask, registries, windows
@@ -64,7 +64,7 @@ class Pass:
         self.has_outer_loss = hints.labels is not None
         self.fills_cache = hints.fills_cache
         self.python_modules = {
-            sys.modules.get(type(module).__module__) for module in model.modules()
+            sys.modules.get(type(module).__module__) for module in tree.modules(model)
         }
         # The masks that no stack has planned yet, by their numbers of samples and tokens.
         self.pending_masks: dict[tuple[int, int], list[_Describe]] = {}

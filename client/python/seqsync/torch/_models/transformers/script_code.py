@@ -22,7 +22,7 @@ from torch import nn
 from transformers import GenerationMixin, PreTrainedModel
 
 from seqsync import _packages
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.hooks import is_of_script
 from seqsync.torch._models.transformers import sources
 from seqsync.torch._sharded.call import SplitCall
@@ -164,7 +164,7 @@ def in_forward(call: SplitCall, module: nn.Module, *children: nn.Module) -> str 
 
 def in_model(model: nn.Module) -> str | None:
     """Returns the script's code in all that `model.forward` runs, if there is any."""
-    modules = list(model.modules())
+    modules = list(tree.modules(model))
     functions = _methods(modules)
     for module in modules:
         functions += _attributes(module)

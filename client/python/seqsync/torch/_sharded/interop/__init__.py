@@ -5,6 +5,7 @@ functions.py    custom autograd functions
 checkpoints.py  activation checkpoints
 block.py        checkpoints around the calls in a `split` block
 plain.py        hooks on plain tensors
+new_memory.py   `torch.empty` in a turn
 unpatched.py    a script's wrappers of PyTorch's functions
 traced.py       hooks and wrappers as nodes of a captured graph
 custom.py       the rules that users register

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.autograd import Function
 
 from seqsync import _patches
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.dispatch import dispatch
@@ -68,7 +68,7 @@ def follow_checkpoints(model: nn.Module) -> None:
     """Follows `install`. The model may have got its checkpoint function before that."""
     if id(model) not in _followed:
         _followed[id(model)] = model
-        _patches.checkpoint_aliases(model.modules())
+        _patches.checkpoint_aliases(tree.modules(model))
 
 
 def apply(cls: type[Function], /, *args: object, **kwargs: object) -> object:

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
-from seqsync.torch._internals import compat, fsdp1
+from seqsync.torch._internals import compat, fsdp1, tree
 from seqsync.torch._sharded.call import SplitCall, running
 
 _COVERED = "seqsync"  # marks an autograd node whose gradient needs no further averaging
@@ -96,7 +96,10 @@ def is_parameter(call: SplitCall, x: Tensor) -> bool:
     if id(x) not in call.parameters and isinstance(x, nn.Parameter):
         if fsdp1.is_managed(x) and fsdp1.is_accepted(call.context.module):
             return True
-        call.parameters.update(map(id, call.context.module.parameters()))
+        call.parameters.update(map(id, tree.tensors_in(call.parameter_tables)))
+        if id(x) not in call.parameters:
+            call.parameter_tables = tree.listed_tables(call.context.module)
+            call.parameters.update(map(id, tree.tensors_in(call.parameter_tables)))
     return id(x) in call.parameters
 
 

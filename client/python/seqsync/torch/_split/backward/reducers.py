@@ -16,13 +16,13 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import Node, get_gradient_edge
+from torch.autograd.graph import Node
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 from seqsync import _patches
 from seqsync._patching import TemporaryPatch, calling_first, patched
 from seqsync.errors import UnsupportedError
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.batch_loop import wrappers
 from seqsync.torch._models.module_tree import is_trainable
 from seqsync.torch._split import phases
@@ -161,12 +161,12 @@ class DdpReducer(Reducer):
             self._has_marked = True
             with torch.inference_mode(False), torch.enable_grad():
                 for p in self.weights():
-                    _marks_of(p)[_HOOKED] = id(self)
+                    compat.node_of(p).metadata[_HOOKED] = id(self)
 
     def skips_weights(self) -> bool:
         """A weight gets a new node if it is moved or cast, or had none while it was frozen."""
         self._mark_hooked_nodes()
-        return any(_marks_of(p).get(_HOOKED) != id(self) for p in self.weights())
+        return any(compat.node_of(p).metadata.get(_HOOKED) != id(self) for p in self.weights())
 
     def who_sums(self) -> str:
         ddp = self._ddp()
@@ -270,9 +270,11 @@ class DdpReducer(Reducer):
     def end(self) -> None:
         """Averages the gradients in a pass of their own, unless the last turn has done so."""
         ddp = self._ddp()
+        if not (ddp and self.is_due):
+            return
         weights = self.weights()
         have_changed = list(map(operator.ne, stamps_of(weights), self._stamps))
-        if not (ddp and self.is_due and any(have_changed)):
+        if not any(have_changed):
             return
         if ddp.find_unused_parameters:
             weights = [p for p in weights if p.grad is not None]
@@ -303,13 +305,8 @@ class DdpReducer(Reducer):
 
     def weights(self) -> list[Tensor]:
         ddp = self._ddp()
-        return [p for p in ddp.parameters() if p.requires_grad] if ddp else []
-
-
-def _marks_of(weight: Tensor) -> dict[str, int]:
-    node: Any = get_gradient_edge(weight).node
-    marks: dict[str, int] = node.metadata
-    return marks
+        children = ddp.children() if ddp else ()  # whose walks the call shares
+        return [p for child in children for p in tree.all_parameters(child) if p.requires_grad]
 
 
 class DeepSpeedReducer(Reducer):
@@ -438,7 +435,8 @@ class FsdpOptions:
     _NAMES = "reduce_grads", "all_reduce_grads", "reshard_after_backward"
 
     def __init__(self, module: nn.Module, fsdp1_call: Fsdp1Call | None) -> None:
-        places = [(group, name) for group in compat.fsdp_groups(module) for name in self._NAMES]
+        self._groups = compat.fsdp_groups(module)
+        places = [(group, name) for group in self._groups for name in self._NAMES]
         places += fsdp1_call.options() if fsdp1_call else []
         self._values = [(group, name, getattr(group, name)) for group, name in places]
 
@@ -449,3 +447,43 @@ class FsdpOptions:
             for group, name, value in self._values:
                 stack.enter_context(_patches.reduction_option(group, name, value))
             yield
+
+    @contextlib.contextmanager
+    def dividing_shards(self, divisor: int) -> Iterator[set[int]]:
+        """Has FSDP2 divide the shards of the block's gradients, and yields the ids of their leaves.
+
+        That saves a copy of each gathered gradient. All ranks must have the same `divisor`.
+        """
+        ids: set[int] = set()
+        with contextlib.ExitStack() as stack:
+            for group in self._groups:
+                if weights := compat.scattered_weights(group):
+                    ids.update(map(id, weights))
+                    scatter = _DividedScatter(getattr(group, compat.FSDP_SCATTER), divisor)
+                    stack.enter_context(
+                        _patches.reduction_option(group, compat.FSDP_SCATTER, scatter)
+                    )
+                    _scale_unreduced(group, divisor)
+                    stack.callback(_scale_unreduced, group, 1 / divisor)
+            yield ids
+
+
+def _scale_unreduced(group: object, factor: float) -> None:
+    for grad in compat.unreduced_gradients(group):
+        grad.mul_(factor)
+
+
+class _DividedScatter:
+    """Takes the place of FSDP2's reduce-scatter, and divides its result."""
+
+    def __init__(self, scatter: Any, divisor: int) -> None:
+        self._scatter = scatter
+        self._divisor = divisor
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._scatter, name)
+
+    def __call__(self, output_tensor: Tensor, **options: Any) -> None:
+        if work := self._scatter(output_tensor=output_tensor, **options):
+            work.wait()
+        output_tensor.div_(self._divisor)

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync import _packages
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.hooks import is_of_script
 from seqsync.torch._split.backward import parking
 from seqsync.torch._split.backward.parking import ParkedGradients
@@ -40,7 +40,7 @@ def find(weights: Iterable[Tensor], with_nodes: bool) -> list[HookedWeight]:
     """Returns the `weights` that have a hook of the script, or with `with_nodes` their nodes."""
     found = []
     for p in weights:
-        if isinstance(p, nn.Parameter) and p.requires_grad:
+        if p.requires_grad and isinstance(p, nn.Parameter):
             tables = compat.gradient_hook_tables(p, with_nodes)
             if any(_is_of_script(hook) for table in tables for hook in table.values()):
                 found.append(HookedWeight(p, tables))
@@ -49,7 +49,7 @@ def find(weights: Iterable[Tensor], with_nodes: bool) -> list[HookedWeight]:
 
 def on_gradients(module: nn.Module) -> list[object]:
     """Returns the functions that the script has given to `register_hook` of a weight."""
-    hooks = (hook for p in module.parameters() for hook in compat.hooks_of(p))
+    hooks = (hook for p in tree.parameters(module) for hook in compat.hooks_of(p))
     return [hook for hook in hooks if is_of_script(hook, _packages.ZERO_HOOKS)]
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models import adapter, wrap
 from seqsync.torch._models.batch_loop import wrappers
 from seqsync.torch._models.batch_loop.adapter import process
@@ -29,7 +29,7 @@ from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.waiting import holding
-from seqsync.torch._split.waiting.obstacles import CHECKPOINTED, is_lazy
+from seqsync.torch._split.waiting.obstacles import CHECKPOINTED
 
 
 def calling_together(
@@ -44,10 +44,11 @@ def calling_together(
     if main is None and rule.thread.step:
         return contextlib.nullcontext()
     model = None if main is None else vars(wrappers.unwrap(main)).get(MARK)
-    if main is not None and not (model and model.is_on() and not is_lazy(main)):
+    if main is not None and not (model and model.is_on() and not tree.is_lazy(main)):
         return contextlib.nullcontext()
     if model and not model.reducer.why_never():
         with phases.new_call(model, Phase.AGREEING):
+            tree.share()
             model.begin_call()
     return rule.inside(rule.TrainerStep(model, reads_only_loss))
 
@@ -134,6 +135,7 @@ def enter_call(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     if _is_decided(module) and not _is_split_recomputation(module):
         return (yield args, kwargs)
     method = yield from wrap.wrapped_method()
+    tree.share()
     return (yield from route(module, method, args, kwargs))
 
 
@@ -143,6 +145,7 @@ def enter_forward(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     if _is_decided(module) or phases.of_thread(Phase.AS_SCRIPT):
         return (yield args, kwargs)
     method = yield from wrap.wrapped_method()
+    tree.share()
     # The adapter comes later, and so its wrapper is outside this one.
     split = functools.partial(wrap.run, adapter.enter, module, method)
     return (yield from route(module, split, args, kwargs))

@@ -18,7 +18,7 @@ from torch.autograd.graph import Node
 
 from seqsync import _patches
 from seqsync.errors import UnsupportedError
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.batch_loop.adapter import process
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import gradients, weight_hooks
@@ -123,16 +123,18 @@ def _run_for_script(
             return _with_found(run, inputs, anchors, wish.found, *args, **kwargs)
         hooked = [x for x in models if _postpones_hooks(x, calls)]
         models = [x for x in models if x in due or any(x is call.model for call in calls)]
+        tree.share()
         _prepare(calls, models, due, leaves)
-        if not (calls or inputs or hooked) and (
-            reducer := _overlapping_reducer(due, roots, leaves)
-        ):
+        reducer = None if calls or inputs or hooked else _overlapping_reducer(due, roots, leaves)
+        tree.forget()
+        if reducer:
             with reducer.armed(roots[0]) as root:
                 result = engine((root,), grads, retains_graph, creates_graph, (), *args, **kwargs)
         else:
             with _postponing_hooks(hooked):
                 result = run((*inputs, *anchors), *args, **kwargs)
     finally:
+        tree.forget()
         for call in calls:
             call.wish = None
     _finish(calls, models, due)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import itertools
+from weakref import WeakValueDictionary
 
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
 
-from seqsync.torch._internals import compat, fsdp1
+from seqsync.torch._internals import compat, fsdp1, tree
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.local_gradients import LocalGradients
 from seqsync.torch._split.model.wrapped import WrappedModel
@@ -20,18 +20,19 @@ class TrainedWeights:
         self._model = model
         self.hooked: list[weight_hooks.HookedWeight] = []  # as of the latest call
         self.local_gradients = LocalGradients(self.leaves, model.run.report)
-        self._other_weights = WeakIdKeyDictionary()  # that its turns have trained
+        # Those that its turns have trained, by id
+        self._other_weights: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
 
     def add(self, leaf: Tensor) -> None:
         """Notes a tensor that a turn trains, and that may lie outside the model."""
         if not fsdp1.is_managed(leaf):
-            self._other_weights[leaf] = None
+            self._other_weights[id(leaf)] = leaf
 
     def leaves(self) -> list[Tensor]:
         """Returns the tensors in which its gradients accumulate, such as a LoRA's beside it."""
         sharded = list(compat.fsdp_parameters(self._model.module))
         gathered = {key for entry in sharded for key in entry.ids}
-        found = itertools.chain(self._model.module.parameters(), list(self._other_weights))
+        found = *tree.parameters(self._model.module), *self._other_weights.values()
         others = {id(p): p for p in found if id(p) not in gathered and p.is_leaf}
         unsharded = itertools.filterfalse(fsdp1.is_managed, others.values())
         return [*(entry.sharded for entry in sharded), *self._model.reducer.shards(), *unsharded]

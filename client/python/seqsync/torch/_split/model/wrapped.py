@@ -94,7 +94,7 @@ class WrappedModel:
     @functools.cached_property
     def gathers(self) -> bool:
         """Says whether its forward pass has collectives of all ranks. Each call checks again."""
-        return owners.has_sharded_weights(self.module) or bool(experts.layers_of(self.module))
+        return owners.has_gathered_weights(self.module) or bool(experts.layers_of(self.module))
 
     @property
     def has_several_groups(self) -> bool:

@@ -24,7 +24,7 @@ from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, repeat_view
 from seqsync.torch._split.outputs.aliases import Place, Steps, fill
 from seqsync.torch._split.outputs.lazy import LazyTensor
-from seqsync.torch._transport.memory import checksums
+from seqsync.torch._transport.memory import StartedChecksum, finish_checksums, start_checksum
 
 # By position, a tensor with the new values, and the steps that lead from it to the written view.
 Writes = dict[int, tuple[Tensor, Steps]]
@@ -42,6 +42,8 @@ class TurnTensors:
     ) -> None:
         self._given = range(len(results), len(results) + len(given))
         self._whole: dict[int, TensorWeakRef] = {}
+        self._read: dict[int, Tensor] = {}  # around the latest backward pass
+        self._checksums: list[StartedChecksum] = []  # of those before it, and then after it
         self._views = WeakIdKeyDictionary()  # the steps by position, for each root or family
         for i, x in enumerate((*results, *given, *unsent)):
             root, steps = places.get(i) or (full_tensor(x), ())
@@ -50,10 +52,10 @@ class TurnTensors:
                 self._whole[i] = TensorWeakRef(full_tensor(x))
 
     @contextlib.contextmanager
-    def watching(self, has_hooks: bool) -> Iterator[Writes]:
+    def watching(self, reads_values: bool) -> Iterator[Writes]:
         """Surrounds a backward pass. On exit, the result has what that may have written.
 
-        If the model `has_hooks`, it also reads small tensors, which shows writes through `.data`.
+        With `reads_values`, it also takes checksums of small tensors, for `hidden_writes`.
         """
         writes: Writes = {}
 
@@ -63,12 +65,23 @@ class TurnTensors:
                 for i, steps in self._views.get(key, {}).items() if key is not None else ():
                     writes[i] = root, steps
 
-        before = [(i, x, _stamp(x, has_hooks)) for i, x in _alive(self._whole)]
+        before = [(i, x, _stamp(x)) for i, x in _alive(self._whole)]
+        read = {i: x for i, x, _ in before if reads_values and _is_small(x)}
+        checksums = [start_checksum(x.detach()) for x in read.values()]
         with patched(views, "note_write", note):
             yield writes
         for i, x, stamp in before:
-            if _stamp(x, has_hooks) != stamp:
+            if _stamp(x) != stamp:
                 writes.setdefault(i, (x, ()))
+        self._read = read
+        self._checksums = checksums + [start_checksum(x.detach()) for x in read.values()]
+
+    def hidden_writes(self) -> Writes:
+        """Returns what that pass has changed, even through `.data`. It waits for the GPU."""
+        read, self._read = self._read, {}
+        sums = finish_checksums(self._checksums)
+        rows = zip(read.items(), sums[: len(read)], sums[len(read) :], strict=True)
+        return {i: (x, ()) for (i, x), before, after in rows if before != after}
 
     @contextlib.contextmanager
     def preserved(self) -> Iterator[None]:
@@ -88,11 +101,14 @@ def _alive(references: Mapping[int, TensorWeakRef]) -> list[tuple[int, Tensor]]:
     return [(i, x) for i, reference in references.items() if (x := reference()) is not None]
 
 
-def _stamp(x: Tensor, reads_values: bool) -> tuple[int, ...]:
+def _stamp(x: Tensor) -> tuple[int, ...]:
     if isinstance(x, LazyTensor):
         return compat.write_count(x), id(x.memory), x.memory.direct_uses
-    is_read = reads_values and is_dense(x) and x.nbytes < LARGE_BYTES
-    return compat.write_count(x), *checksums([x.detach()] if is_read else [])
+    return (compat.write_count(x),)
+
+
+def _is_small(x: Tensor) -> bool:
+    return not isinstance(x, LazyTensor) and is_dense(x) and x.nbytes < LARGE_BYTES
 
 
 class ScriptTensors:

@@ -10,5 +10,4 @@ The files:
     frozen.py           lends frozen weights that differ between the ranks
     weight_access.py    notices writes to the weights, and uses of their gradients
     operands.py         checks that all ranks have computed with the same values
-    new_memory.py       keeps memory that is never read from failing that check
 """

@@ -36,7 +36,7 @@ from torch import Tensor
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._sharded.operand_log import LoggedNode, LoggedOperator, OperandLog
 from seqsync.torch._transport.group import Group
-from seqsync.torch._transport.memory import Download, finish_checksums
+from seqsync.torch._transport.memory import Download, finish_checksums, stack_checksums
 
 # The distances that count as rounding, relative to the norm of a tensor. An output has passed all
 # layers: in 16 bits, two attention kernels move that of a model with 30 layers by about 0.01.
@@ -117,6 +117,8 @@ class Operands:
         on_gpu = [log.summaries[i] for i in self._on_gpu]
         with torch.autocast(device.type, enabled=False):
             self._download = Download(torch.cat(on_gpu).float()) if on_gpu else None  # type: ignore[arg-type]
+            sums = stack_checksums([x for x in log.summaries if not isinstance(x, Tensor)])
+        self._checksums = None if sums is None else Download(sums)
 
     def check(self, group: Group, first: Operands | None) -> None:
         """Raises on all ranks if their logs differ, or one from that of the `first` pass.
@@ -222,7 +224,8 @@ class Operands:
             sizes = [len(summaries[i]) for i in self._on_gpu]
             for i, x in zip(self._on_gpu, self._download.wait().split(sizes), strict=True):
                 summaries[i] = x
-        exact = iter(finish_checksums([x for x in summaries if not isinstance(x, Tensor)]))
+        started = [x for x in summaries if not isinstance(x, Tensor)]
+        exact = iter(finish_checksums(started, self._checksums))
         return [x.double().numpy() if isinstance(x, Tensor) else next(exact) for x in summaries]
 
     @functools.cached_property

@@ -32,6 +32,7 @@ from seqsync.torch._models.sending.packing import Packed, broadcast, pack
 from seqsync.torch._models.sending.snapshot import Edits, View
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import RunningTurn
+from seqsync.torch._sharded.interop import new_memory
 from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._sharded.tensor import full_tensor, is_split
 from seqsync.torch._split.backward import gradients, local_gradients, weight_hooks
@@ -47,7 +48,6 @@ from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short import room
 from seqsync.torch._split.short.tokens import samples_in, sizes_of
-from seqsync.torch._split.state import new_memory
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers, LateWrite
 from seqsync.torch._split.state.operands import Operands
 from seqsync.torch._split.turns import writes
@@ -212,6 +212,7 @@ class Passes:
         allocated = room.allocator_bytes(request.device, "allocated") if is_measured else 0
         with (
             patched(self._runtime.weights, "are_compared", request.has_compared_weights),
+            patched(self._runtime.parameters, "turns", self._group.size),
             patched(adapter.record, "must_measure", is_measured),
             new_memory.zeroed(has_tiles=bool(self._runtime.tile_tokens)),
         ):
@@ -257,7 +258,9 @@ class Passes:
         log = OperandLog()
         with request.state.installed(view) as (end, edits), operand_log.recording(log):
             streams.set_states(device, random_states)
-            value = self._call(inputs, len(arguments.data))
+            sent = {id(x): (i, compat.write_count(x)) for i, x in enumerate(arguments.tensors)}
+            with patched(self._model.adapter, "received", sent):
+                value = self._call(inputs, len(arguments.data))
             random_states = streams.get_states(device)
         late_writes = borrowed.changes()
         edits |= watch.edits()
@@ -271,9 +274,10 @@ class Passes:
         watched = results.watched
         changed: Writes = {}
         for derivative in derivatives:
-            with request.state.installed(end), watched.watching(self._has_hooks()) as by_hooks:
+            reads_values = self.is_own and self._has_hooks()
+            with request.state.installed(end), watched.watching(reads_values) as by_hooks:
                 results = self._differentiate(results, leaves, derivative.unpack())
-            changed |= self._on_owner(by_hooks)
+            changed |= watched.hidden_writes() | self._on_owner(by_hooks)
 
         self._end_log(log, results)
         self._keep_graph(results, leaves, end, watched)
@@ -471,9 +475,9 @@ class Passes:
         # The owner's backward pass changes its buffers and attributes as in the plain run.
         installed = request.state.installed(graph.state, with_opaque=not self.is_own)
         with self._in_backward(dtype), self._keeping_gradients():
-            with installed as (_, edits), gradients.at_leaves(self._divider(graph.leaves)):
+            with installed as (_, edits), self._dividing(graph.leaves):
                 streams.set_states(device, random_states)
-                with graph.watched.watching(self._has_hooks()) as changed:
+                with graph.watched.watching(self.is_own and self._has_hooks()) as changed:
                     self._run_backward(loss, graph.leaves, only, is_last)
                 random_states = streams.get_states(device)
             results, tensors = self._send(None, edits)  # a checkpoint has assigned attributes again
@@ -481,7 +485,8 @@ class Passes:
         if self.is_own:
             self.apply(results.unpack(tensors)[1])
         self.check()
-        return self._sum_of_gradients(graph.leaves), random_states, changed
+        sums = self._sum_of_gradients(graph.leaves)
+        return sums, random_states, graph.watched.hidden_writes() | changed
 
     def _send(self, value: object, edits: Edits) -> tuple[Results, list[Tensor]]:
         """Returns results and their tensors, which the owner can unpack without the others."""
@@ -543,8 +548,19 @@ class Passes:
             return [grad if grad is None or route else grad / size for grad, route in pairs]
         return [grad.mul_(size) if route and grad is not None else grad for grad, route in pairs]
 
-    def _divider(self, leaves: list[Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
-        """Returns the function that divides each leaf's gradient by the size of the group."""
+    @contextlib.contextmanager
+    def _dividing(self, leaves: list[Tensor]) -> Iterator[None]:
+        """Divides each gradient of the block's backward pass by the size of the group."""
+        size = self._group.size
+        later: contextlib.AbstractContextManager[set[int]] = contextlib.nullcontext(set())
+        # Another group may bring the gradients of a whole pass to the same reduction.
+        if size == self._model.runtime.everyone.size and not self._request.has_float16:
+            later = self._request.fsdp_options.dividing_shards(size)
+        with later as ids, gradients.at_leaves(self._divider(leaves, ids)):
+            yield
+
+    def _divider(self, leaves: list[Tensor], later: set[int]) -> Callable[[Tensor, Tensor], Tensor]:
+        """Returns the function that divides a leaf's gradient, unless its id is in `later`."""
         is_divided = self._request.has_float16
         own = set(map(id, leaves))
 
@@ -552,7 +568,7 @@ class Passes:
             if id(leaf) not in own:
                 self._model.weights.add(leaf)
                 self._model.reducer.note_gradient(leaf)
-            return grad if is_divided else grad / self._group.size
+            return grad if is_divided or id(leaf) in later else grad / self._group.size
 
         return divide
 

@@ -18,6 +18,7 @@ from seqsync import _packages
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.runtime import Runtime
+from seqsync.torch._internals import tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.sending import contents, own_device, snapshot
 from seqsync.torch._models.sending.packing import Packed, StandIn, broadcast, is_dense, pack
@@ -116,6 +117,8 @@ class Request:
         fsdp1_call: Fsdp1Call | None,
         weight_hooks: Sequence[object],
     ) -> None:
+        if fsdp1_call:  # which replaces weights
+            tree.forget()
         self.runtime = runtime
         self.module = module
         self.method = method
@@ -135,9 +138,10 @@ class Request:
         self._kept = kept_on_rank(arguments)
         reach = self._search([*self._kept, *weight_hooks])
         self.modules = reach.modules
-        self._trainable = [(p, p.requires_grad) for p in _parameters_of(reach.modules)]
+        parameters = tree.tensors_in(tree.parameter_tables(reach.modules))
+        self._trainable = [(p, p.requires_grad) for p in parameters if p.is_leaf]
         # Beside a backbone, the model may have an average of it, which the script updates.
-        self.unused = set(map(id, runtime.settings.module.parameters()))
+        self.unused = set(map(id, tree.parameters(runtime.settings.module)))
         self.unused -= {id(p) for p, _ in self._trainable}
         # Nothing is known of the purpose of such a call, so it gets the strictest checks.
         self.is_unknown = offer is not None and not offer.is_in_trainer
@@ -288,11 +292,6 @@ class Request:
 def _class_named(name: str) -> object:
     module, _, qualified_name = name.partition(":")
     return getattr(sys.modules.get(module), qualified_name, None)
-
-
-def _parameters_of(modules: Sequence[nn.Module]) -> Iterator[Tensor]:
-    for module in modules:
-        yield from (p for p in module.parameters(recurse=False) if p.is_leaf)
 
 
 def _differentiable(parts: Sequence[Packed]) -> list[Tensor]:

@@ -110,12 +110,14 @@ class WholePasses(Passes):
         with head.deferring(self._heads):
             return self._request.method(inputs)
 
-    def _divider(self, leaves: list[Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
+    def _divider(self, leaves: list[Tensor], later: set[int]) -> Callable[[Tensor, Tensor], Tensor]:
         """Returns a function that also zeroes the gradients of a rank that has no short call.
 
         A backward method may add a gradient of its own, as for the auxiliary loss of experts.
         """
-        return super()._divider(leaves) if self.is_own else lambda _, grad: torch.zeros_like(grad)
+        if self.is_own:
+            return super()._divider(leaves, later)
+        return lambda _, grad: torch.zeros_like(grad)
 
     def _share(self, grads: Grads, graph: Graph, rest: object) -> tuple[Grads, Any]:
         """Returns this rank's own `grads`, or zeros if it has no short call.

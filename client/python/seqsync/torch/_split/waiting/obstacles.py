@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from seqsync.errors import UnsupportedError
+from seqsync.torch._internals import tree
 
 CHECKPOINTED = "it is checkpointed as a whole; checkpoint its layers"
 NEVER_AVERAGED = (
@@ -101,15 +102,10 @@ def is_redirected(module: nn.Module) -> bool:
     return "_ForwardRedirection" in str(getattr(vars(module).get("forward"), "__qualname__", ""))
 
 
-def is_lazy(module: nn.Module) -> bool:
-    """Returns whether `module` has a lazy layer, whose first call creates its weights."""
-    return any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers())))
-
-
 def check_layers(module: nn.Module) -> None:
     """Raises an `ObstacleError` if a layer of `module` cannot run in a turn."""
-    if any(isinstance(x, nn.SyncBatchNorm) and x.training for x in module.modules()):
+    if any(x.training for x in tree.modules_of_class(module, nn.SyncBatchNorm)):
         reason = "its SyncBatchNorm needs the batches of all ranks at once"
         raise ObstacleError(reason, Inside.PARTS_OF_LAYERS)
-    if is_lazy(module):
+    if tree.is_lazy(module):
         raise ObstacleError("a lazy layer has not had its first call", Inside.BACKBONES)

@@ -32,7 +32,7 @@ from types import FrameType
 import torch.distributed as dist
 
 from seqsync import _patches
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._split import phases
 
 Handler = Callable[[int, FrameType | None], object]
@@ -175,6 +175,7 @@ class _Signals:
                 _patches.postponed_handler(number, present.handler)
         with contextlib.ExitStack() as handlers:  # all of them run, even if one raises
             for number, handler in reversed(pending.items()):
+                tree.forget()
                 handlers.callback(handler, number, inspect.currentframe())
 
 

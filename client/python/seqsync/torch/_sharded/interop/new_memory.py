@@ -34,16 +34,22 @@ def zeroed(has_tiles: bool) -> contextlib.AbstractContextManager[object]:
     return contextlib.nullcontext() if has_tiles or compat.uses_compile() else _ZeroedMemory()
 
 
+def paused() -> contextlib.AbstractContextManager[object]:
+    """Returns a block for seqsync's own work on each weight, which the mode would slow down."""
+    is_innermost = _ZeroedMemory in map(type, compat.function_modes()[-1:])
+    return compat.without_innermost_mode() if is_innermost else contextlib.nullcontext()
+
+
 class _ZeroedMemory(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = compat.all_options(func, kwargs)
         result = func(*args, **kwargs)
-        if torch.compiler.is_dynamo_compiling():  # the model has begun to compile inside this call
+        # The model may have begun to compile inside this call.
+        if type(result) is not Tensor or torch.compiler.is_dynamo_compiling():
             return result
-        is_new = type(result) is Tensor and func in _ALLOCATORS and "out" not in kwargs
-        if is_new and operand_log.is_called_by_model():
+        if func in _ALLOCATORS and "out" not in kwargs and operand_log.is_called_by_model():
             _fill_with_zeros(result)
         return result
 
