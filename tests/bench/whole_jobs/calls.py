@@ -96,13 +96,14 @@ class CallObserver(common.Log):
 def _predictions(model, module, sizes, samples, fit):
     has_gradients = torch.is_grad_enabled()
     kinds = (model.short_calls.limits(module, x) for x in (has_gradients, True))
-    limits = next((x for x in kinds if x.demand), None)
-    if limits is None or not limits.can_predict(sizes, fit.tokens):
+    limits = next((x for x in kinds if x.can_predict(sizes, fit.tokens)), None)
+    if limits is None:
         return {}
-    predicted = {1: limits.bytes_of_whole(fit.tokens, samples, fit.defers_logits)}
+    tokens = limits.equivalent(sizes, fit.tokens)
+    predicted = {1: limits.bytes_of_whole(tokens, samples, fit.defers_logits)}
     if not has_gradients:
         return predicted
     for ranks in range(2, common.ranks() + 1):
-        predicted[ranks] = limits.bytes_of_turn(fit.tokens, samples, ranks)
+        predicted[ranks] = limits.bytes_of_turn(tokens, samples, ranks)
     gradients = holders.missing_gradients(common.device())
     return {ranks: nbytes + gradients for ranks, nbytes in predicted.items()}

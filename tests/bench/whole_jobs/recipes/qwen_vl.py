@@ -43,7 +43,7 @@ def qwen2_5(layers):
 
 def batch(config, frames):
     """Stands in for the processor. Qwen3-VL has a time stamp before each pair of frames."""
-    pairs = frames // 2
+    pairs = max(frames // 2, 1)
     patches = pairs * ROWS * COLUMNS
     parts = pairs if config.model_type == "qwen3_vl" else 1
     stamp = [7] * 6

@@ -123,6 +123,11 @@ class Measurement:
             self._whole.add(count * nbytes)
         self._note_gradient(nbytes * has_gradients)
 
+    def record_sdpa(self, query: Tensor, key: Tensor) -> None:
+        keys = key.shape[:-3].numel() * key.shape[-2]
+        self._whole.keys = max(self._whole.keys, keys)
+        self._whole.pairs = max(self._whole.pairs, keys * query.shape[-2])
+
     def _note_gradient(self, nbytes: float) -> None:
         self._whole.largest_gradient = max(self._whole.largest_gradient, nbytes)
 

@@ -38,6 +38,7 @@ def of_sdpa(
     **_options: Any,
 ) -> list[Value]:
     """Takes the arguments of SDPA. With `repeats_heads`, its caller copies K/V for each head."""
+    measurement.record_sdpa(query, key)
     operands = query, key, value
     takes_groups = enable_gqa or repeats_heads
     if not _is_fused(*operands, attn_mask, dropout_p, is_causal, takes_groups):

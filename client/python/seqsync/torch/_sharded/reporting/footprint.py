@@ -86,6 +86,8 @@ class WholeCall:
     largest_gradient: float = 0
     kept: float = 0  # at its end, without the tensors that have been offloaded or dropped
     recomputed: float = 0  # the most that a checkpointed layer saves in the backward pass
+    keys: int = 0  # of all samples, in the largest call of SDPA
+    pairs: int = 0  # likewise, of a query and a key
     saved_attentions: int = 0  # the calls of attention outside checkpoints
 
     def add(self, nbytes: float) -> None:

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from seqsync.torch._core.averaging import owners
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.reporting.activations import storage_of
 from seqsync.torch._split.model import watched
@@ -47,6 +48,7 @@ def missing_gradients(device: torch.device) -> int:
     """Returns the bytes of the gradients that the next backward pass may create on `device`."""
     trained = (x for x in watched.models() if x.has_trained or not x.is_found)
     leaves = (p for model in trained for p in model.weights.leaves() if p.requires_grad)
+    leaves = (p for p in leaves if not owners.is_partitioned(p))  # ZeRO-3 keeps its buffers
     return sum(_local(p).nbytes for p in leaves if p.device == device and _grad_of(p) is None)
 
 

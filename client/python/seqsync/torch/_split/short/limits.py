@@ -93,7 +93,7 @@ class Limits:
         self._is_compiled |= bool(call.graphs)
 
     def is_worth_measuring(self, sizes: Sizes) -> bool:
-        return self.predict(sizes) > _LONGER * self._measured_tokens
+        return self.equivalent(sizes, self.predict(sizes)) > _LONGER * self._measured_tokens
 
     def add_memory(self, sizes: Sizes, samples: int, call: RecordedCall, allocated: int) -> None:
         """Follows `add` for a turn that was worth measuring, and has kept `allocated` bytes."""
@@ -128,11 +128,20 @@ class Limits:
             self.demand.script = earlier.script * tokens / earlier.tokens
             self.demand.has_whole_logits = earlier.has_whole_logits
 
+    def equivalent(self, sizes: Sizes, tokens: float) -> float:
+        """Returns the tokens of a call that is like the measured one, and in no part smaller.
+
+        A long text beside a short video has few tokens, and may still need the most memory.
+        """
+        if self.demand is None:
+            return tokens
+        growth = self._counts.growth_of_parts(sizes, self.demand.sizes)
+        return max(tokens, growth * self.demand.tokens)
+
     def can_predict(self, sizes: Sizes, tokens: float) -> bool:
         """Returns whether a call is near enough to the measured turn for the next two methods."""
-        if self.demand is None or tokens > _REACH * self.demand.tokens:
-            return False
-        return self._counts.keep_proportions(sizes, tokens)
+        demand = self.demand
+        return demand is not None and self.equivalent(sizes, tokens) <= _REACH * demand.tokens
 
     def bytes_of_whole(self, tokens: float, samples: int, defers_logits: bool) -> float:
         """Counts a dense mask wherever padding would need one, since no shape shows padding."""
@@ -140,12 +149,15 @@ class Limits:
         scale = self._scale(tokens, samples)
         pairs = tokens**2 / samples if self._pair_bytes else 0
         repeated = tokens * self._kv_bytes if self._pair_bytes else 0
+        whole = self.demand.footprint.whole
+        if self._pair_bytes == _MASK_BYTES and whole.pairs:  # A vision tower has no mask.
+            pairs = whole.pairs * scale.tokens**2 * self.demand.samples / samples
+            repeated = whole.keys * scale.tokens * self._kv_bytes
         attention = self._pair_bytes * pairs + repeated
         if not torch.is_grad_enabled():
             return self.demand.without_gradients(scale, defers_logits, attention)
         # All layers share the flags, but each one without a checkpoint saves its own bias and K/V.
-        layers = self.demand.footprint.whole.saved_attentions
-        masks = pairs + layers * (_BIAS_BYTES * pairs + repeated)
+        masks = pairs + whole.saved_attentions * (_BIAS_BYTES * pairs + repeated)
         attention += repeated - pairs  # with the gradients of K/V, and without the flags
         return self.demand.with_gradients(scale, 1, defers_logits, attention, masks)
 

@@ -130,14 +130,14 @@ class TokenCounts:
                     return False
         return True
 
-    def keep_proportions(self, sizes: Sizes, tokens: float) -> bool:
-        """Returns False if one of several parts has a larger share of the call than it has had."""
+    def growth_of_parts(self, sizes: Sizes, earlier: Sizes) -> float:
+        """Returns the most that a long input has grown, or 0 if the model has only one part."""
+        growth = 0.0
         for name, size in sizes.items() if self._ranks else ():
-            seen = self._seen.get(name)
-            if seen and size.rows >= MIN_TOKENS:
-                if size.elements > max(seen.most_elements, tokens / seen.least_ratio):
-                    return False
-        return True
+            if size.rows > PROMPT_TOKENS:
+                ratio = size.elements / earlier[name].elements if name in earlier else math.inf
+                growth = max(growth, ratio)
+        return growth
 
     def predict(self, sizes: Sizes) -> float:
         """Returns the most tokens that a call may have, or infinity."""
