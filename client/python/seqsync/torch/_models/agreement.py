@@ -32,7 +32,7 @@ from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.structure import Leaf, map_tensors, tensors_of
 from seqsync.torch._internals import compat
-from seqsync.torch._internals.tree import device_of as device_of
+from seqsync.torch._internals.tree import device_of
 from seqsync.torch._models import hooks, mismatches, outputs
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs

@@ -190,7 +190,8 @@ class StepRecord:
             self._why_uncounted = _NOTHING_KEPT
         if reason := self._why_unmeasurable(module):
             self._give_up(reason)
-        return Measurement(module) if self._activations else None
+            return None
+        return Measurement(module) if self._activations or self.must_measure else None
 
     def _why_unmeasurable(self, module: nn.Module) -> str | None:
         if not compat.SHOWS_SAVED_TENSORS:
@@ -223,9 +224,7 @@ class StepRecord:
         """Notes whether the GPU has work left, in the training steps that look at that."""
         self._probes.add(self._step, device)
 
-    def add_activations(
-        self, measurement: Measurement, outputs: Iterable[Tensor]
-    ) -> Footprint | None:
+    def add_activations(self, measurement: Measurement, outputs: Iterable[Tensor]) -> Footprint:
         """Adds and returns a call's activations. If they are hidden, the step has no figure."""
         plain: list[Tensor] = []
         for x in outputs:
@@ -236,7 +235,7 @@ class StepRecord:
         footprint = measurement.finish(plain)
         if not torch.is_grad_enabled():
             return footprint
-        if footprint is None:
+        if footprint.is_partial:
             self._give_up("hooks on saved tensors, such as those of save_on_cpu, hide them")
         elif self._activations:
             self._activations.add(footprint)

@@ -172,7 +172,7 @@ def planned(
     options = _planned_options(kind, known, module, arguments.options)
     script = own_function.BY_KIND[kind](original, module, arguments.options, arguments.is_causal)
     script.has_dense_mask = kind == "sdpa" and arguments.mask is not None
-    counted_as = "sdpa" if windows else kind  # one process has no weights between two windows
+    counted_as = "fused" if windows else kind  # one process has no weights or mask between windows
     output = observe(
         "attention",
         operands,

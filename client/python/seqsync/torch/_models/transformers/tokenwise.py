@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from seqsync.torch._core.averaging.owners import shaped_weights
 from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models.rows import count_flops
 from seqsync.torch._models.transformers import handles, script_code, sources
@@ -34,6 +35,7 @@ from seqsync.torch._sharded.compiled import tiles
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.operators import Op
+from seqsync.torch._sharded.reporting.activations import measuring
 from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.semantics.shape_errors import show_whole_shapes
 from seqsync.torch._sharded.tensor import SplitTensor, current, from_local, is_split, to_local
@@ -131,6 +133,10 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
         raise
     if call.in_forward:
         call.flops["split"] += count_flops(module, x, routing)
+    if measurement := measuring.current:
+        rows = routing[0].numel() if routing else x.shape[:-1].numel()
+        width = max((n for shape, _ in shaped_weights(module) for n in shape), default=0)
+        measurement.record_inner(rows * width * result.itemsize, result.requires_grad)
     if adds_token:
         result = result[:0]
     return from_local(call, result, x.axes, x.placement)

@@ -228,7 +228,7 @@ class Measurement:
         is_copy = storage not in self._values and tuple(sorted(x.shape)) in self._weight_shapes
         return None if is_copy or storage in self._weights else storage
 
-    def finish(self, outputs: Iterable[Tensor]) -> Footprint | None:
+    def finish(self, outputs: Iterable[Tensor]) -> Footprint:
         """Counts what the graph of `outputs` keeps."""
         self.end_span()
         ends = [span.end for span in self._spans]
@@ -262,7 +262,7 @@ class Measurement:
         freed = (self._values[x].counted for x in self._kept if x.expired() and x in self._values)
         footprint.whole = dataclasses.replace(self._whole, saved_attentions=len(attentions))
         footprint.whole.kept = (footprint.saved + footprint.other).in_one_process - sum(freed)
-        return None if is_partial else footprint
+        return footprint
 
     def _totals(self, further: list[Value]) -> Totals:
         totals = Totals()

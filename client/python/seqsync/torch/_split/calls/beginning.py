@@ -169,7 +169,7 @@ def _agree(
         samples = samples_in(inputs)
         model.short_calls.input_sizes = sizes_of(inputs, len(arguments.data))
         fit = fitting.fit(model, module, model.short_calls.input_sizes, samples, bool(step))
-        cost = cost_of_turn(limits.transformer, fit.tokens, samples, size, runtime.group.size)
+        cost = cost_of_turn(limits.transformer, fit.tokens, samples, size)
 
     rows = model.meetings.meet(
         Meeting.CALL,

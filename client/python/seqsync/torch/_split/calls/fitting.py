@@ -70,9 +70,11 @@ def _without_threshold(
     if not has_gradients and not found.fits_whole:
         found = _without_gradients(model, module, sizes, samples, tokens)
     elif has_gradients and model.run.is_auto and limits.can_predict(sizes, tokens):
-        by_memory = _by_free_memory(model, module, limits, samples, tokens)
+        by_memory = _by_free_memory(
+            model, module, limits, samples, limits.equivalent(sizes, tokens)
+        )
         found = by_memory if by_memory.fits_whole else found
-        found = found._replace(least_ranks=by_memory.least_ranks)
+        found = found._replace(tokens=tokens, least_ranks=by_memory.least_ranks)
     return found
 
 
@@ -117,8 +119,8 @@ def _without_gradients(
     """Predicts from a turn of the module, or from one of the model that it is a part of."""
     kinds = (module, False), (module, True), (model.module, True)
     measured = (model.short_calls.limits(*kind) for kind in kinds)
-    limits = next((x for x in measured if x.demand), None)
-    if limits is None or not limits.can_predict(sizes, tokens):
+    limits = next((x for x in measured if x.can_predict(sizes, tokens)), None)
+    if limits is None:
         return Fit(tokens, False)
     device = _device_of(model)
     is_on_gpu = device.type == "cuda"
@@ -126,7 +128,8 @@ def _without_gradients(
     allowed = _USABLE * free
     if not model.run.is_auto:
         allowed = min(allowed, _below_training_peak(device))
-    needed, defers = _bytes_of_whole(model, module, limits, samples, tokens, allowed)
+    equivalent = limits.equivalent(sizes, tokens)
+    needed, defers = _bytes_of_whole(model, module, limits, samples, equivalent, allowed)
     may_fail = is_on_gpu and needed > _HARMLESS * free and model.failures.can_restart()
     return Fit(tokens, needed <= allowed, defers, may_fail)
 

@@ -21,8 +21,8 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.consistency import differences
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
+from seqsync.torch._internals.tree import device_of
 from seqsync.torch._models import wrap
-from seqsync.torch._models.agreement import device_of
 from seqsync.torch._models.arguments import by_name
 from seqsync.torch._models.batch_loop import wrappers
 from seqsync.torch._models.module_tree import is_trainable

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from seqsync.torch._core import containers
 from seqsync.torch._core.structure import tensors_of
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.batch_loop.adapter import process
 from seqsync.torch._models.module_tree import has_stack, is_trainable
@@ -109,7 +109,8 @@ def doubt(model: WatchedModel, module: nn.Module, is_wrapped: bool, inputs: Inpu
         beside = _trainable_beside(module)
         if not beside:
             return "it has no trainable weight"
-    return None if any(x.training for x in (*beside, *module.modules())) else "it is in eval mode"
+    is_training = any(x.training for x in (*beside, *tree.modules(module)))
+    return None if is_training else "it is in eval mode"
 
 
 def _trainable_beside(module: nn.Module) -> list[nn.Module]:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync._patching import patched
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._sharded.logits import sizes
 from seqsync.torch._sharded.logits.copies import WeightCopies
@@ -27,7 +27,7 @@ _LARGE_LOGITS = 1 << 26  # elements, which take 256 MiB in float32
 def layers_like(module: nn.Module, shape: tuple[int, int]) -> tuple[nn.Linear, ...]:
     """Returns the ordinary linear layers with a weight of this `shape`, and their adapters."""
     classes, width = shape
-    layers = (x for x in module.modules() if isinstance(x, nn.Linear) and _is_ordinary(x))
+    layers = (x for x in tree.modules(module) if isinstance(x, nn.Linear) and _is_ordinary(x))
     wide = [x for x in layers if x.out_features == classes]
     if not sizes.is_head(classes, width):
         # A block's projection may have this shape. FSDP2's hooks would miss its deferred result.
@@ -48,7 +48,7 @@ def deferring_if_large(
     """Returns a block for a whole call without gradients, in which large logits are deferred."""
     if not tokens.are_many(inputs) or compat.uses_compile():  # whose graphs would break
         return contextlib.nullcontext()
-    layers = (x for x in module.modules() if isinstance(x, nn.Linear) and _is_ordinary(x))
+    layers = (x for x in tree.modules(module) if isinstance(x, nn.Linear) and _is_ordinary(x))
     heads = [x for x in layers if sizes.is_head(x.out_features, x.in_features)]
     return deferring(heads, only_large=True)
 

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
+from seqsync.torch._internals import tree
 from seqsync.torch._models.cost import AssumedTransformer
 from seqsync.torch._models.record import RecordedCall
 from seqsync.torch._sharded.call import SplitCall
@@ -221,7 +222,7 @@ class Limits:
 
 def _cache_bytes_of_token(call: SplitCall) -> int:
     """A model of transformers returns a KV cache in eval mode, also if nobody asks for it."""
-    configs = (getattr(x, "config", None) for x in call.context.module.modules())
+    configs = (getattr(x, "config", None) for x in tree.modules(call.context.module))
     if not any(getattr(config, "use_cache", False) for config in configs):
         return 0
     layers = call.runtime.jobs.layers.items()
@@ -234,7 +235,7 @@ def _bytes_of_pairs(call: SplitCall) -> Iterator[tuple[int, int]]:
     A split call replaces the dense masks of transformers, and attention that stores scores.
     """
     runtime = call.runtime
-    configs = (getattr(x, "config", None) for x in runtime.settings.module.modules())
+    configs = (getattr(x, "config", None) for x in tree.modules(runtime.settings.module))
     kernels = {getattr(config, "_attn_implementation", None) for config in configs}
     for layer in runtime.jobs.layers:
         if runtime.device.type == "cuda":  # PyTorch has no fused kernel for these

@@ -29,9 +29,7 @@ class TurnPlan(NamedTuple):
     may_fail: bool = False  # all calls run whole, but one may then need a turn
 
 
-def cost_of_turn(
-    transformer: AssumedTransformer, tokens: float, samples: int, size: int, _ranks: int = 0
-) -> Cost:
+def cost_of_turn(transformer: AssumedTransformer, tokens: float, samples: int, size: int) -> Cost:
     """Estimates the cost of a turn for the daemon. `size` is that of the arguments in bytes."""
     if math.isinf(tokens):
         return Cost()

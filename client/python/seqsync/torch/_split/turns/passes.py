@@ -320,7 +320,7 @@ class Passes:
             return []
         tensors = results.large.hand_over(tensors, self._model.run.has_full_graphs)
         self.large = results.large
-        if self.is_own:
+        if self.is_own and self.is_split:
             count_outputs(self._model, tensors)
         return [x.detach().requires_grad_(x.requires_grad) for x in tensors if self.is_own]
 

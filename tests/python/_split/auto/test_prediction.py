@@ -1,0 +1,210 @@
+"""Compares the predicted memory of whole calls with the allocator's peak on mock GPUs."""
+
+import contextlib
+import math
+import os
+from typing import NamedTuple
+
+import mock_gpu
+import pytest
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from turns.support import set_variable
+
+from seqsync.torch._internals import compat
+from seqsync.torch._split.model.watched import MARK
+from seqsync.torch._split.short import head
+from seqsync.torch._split.short.tokens import TokenCounts, sizes_of
+
+pytestmark = pytest.mark.skipif(
+    not compat.SHOWS_SAVED_TENSORS, reason="this PyTorch does not show its saved tensors"
+)
+
+LLAMA = "transformers.models.llama.modeling_llama"
+WIDTH = 2048
+HEADS = 16
+MEASURED_TOKENS = 12000
+LATER_TOKENS = 6000, 30000
+
+
+class Case(NamedTuple):
+    most: float = 1.5  # of predicted over real memory
+    layers: int = 2
+    checkpoints: str | None = "non-reentrant"
+    autocasts: bool = False
+    offloads: bool = False
+    is_frozen: bool = False
+    is_llama: bool = False
+
+
+class Block(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.qkv = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 3 * WIDTH))
+        self.out = nn.Linear(WIDTH, WIDTH)
+        self.mlp = nn.Sequential(
+            nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH)
+        )
+
+    def forward(self, x):
+        q, k, v = self.qkv(x).unflatten(-1, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
+        x = x + self.out(F.scaled_dot_product_attention(q, k, v).transpose(1, 2).flatten(2))
+        return x + self.mlp(x)
+
+
+class Transformer(nn.Module):
+    def __init__(self, case):
+        super().__init__()
+        self.checkpoints = case.checkpoints
+        self.embedding = nn.Embedding(100, WIDTH)
+        self.blocks = nn.ModuleList(Block() for _ in range(case.layers))
+        self.head = nn.Linear(WIDTH, 100)
+
+    def forward(self, ids, _mask):
+        x = self.embedding(ids)
+        for block in self.blocks:
+            if self.checkpoints and torch.is_grad_enabled():
+                x = checkpoint(block, x, use_reentrant=self.checkpoints == "reentrant")
+            else:
+                x = block(x)
+        return (self.head(x),)
+
+
+def llama(case, vocabulary=100, width=WIDTH):
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    config = LlamaConfig(
+        vocab_size=vocabulary,
+        hidden_size=width,
+        intermediate_size=3 * width,
+        num_hidden_layers=case.layers,
+        num_attention_heads=HEADS,
+        num_key_value_heads=HEADS // 4,
+        use_cache=False,
+    )
+    model = LlamaForCausalLM(config)
+    if case.checkpoints:
+        model.gradient_checkpointing_enable({"use_reentrant": case.checkpoints == "reentrant"})
+    return model
+
+
+def peak_of_call(model, case, tokens):
+    """Only the later batches have padding, for which Llama builds a dense mask."""
+    ids = torch.ones(1, tokens, dtype=torch.long, device="cuda")
+    mask = torch.ones_like(ids)
+    mask[:, -1] = tokens == MEASURED_TOKENS
+    torch.cuda.reset_peak_memory_stats()
+    before = torch.cuda.memory_allocated()
+    hooks = torch.autograd.graph.save_on_cpu() if case.offloads else contextlib.nullcontext()
+    with torch.autocast("cuda", torch.bfloat16, case.autocasts), hooks:
+        loss = F.cross_entropy(model(ids, mask)[0][0].float(), ids[0])
+    if torch.is_grad_enabled():
+        loss.backward()
+    return torch.cuda.max_memory_allocated() - before
+
+
+def start(folder):
+    os.environ.update(LOCAL_WORLD_SIZE="2")
+    set_variable("auto")
+    rank = int(os.environ["RANK"])
+    dist.init_process_group("nccl", f"file://{folder}/store", rank=rank, world_size=2)
+
+
+def ratios_of(case, folder):
+    """Returns predicted over real memory for whole calls, with and without gradients."""
+    start(folder)
+    with torch.device("cuda"):
+        module = llama(case) if case.is_llama else Transformer(case)
+    module.to(torch.float32 if case.autocasts else torch.bfloat16)
+    module.requires_grad_(not case.is_frozen).train(not case.is_frozen)
+    student = nn.Linear(1, 1).cuda() if case.is_frozen else module
+    student = nn.parallel.DistributedDataParallel(student)
+    model = module if case.is_frozen else student
+    with torch.set_grad_enabled(not case.is_frozen):
+        for _ in range(2):  # DDP builds its buckets again in the second step.
+            peak_of_call(model, case, MEASURED_TOKENS)
+    watched = vars(module)[MARK]
+    limits = watched.short_calls.limits(watched.module, not case.is_frozen)
+
+    def ratio(tokens, has_gradients):
+        with torch.set_grad_enabled(has_gradients):
+            return limits.bytes_of_whole(tokens, 1, False) / peak_of_call(model, case, tokens)
+
+    training = [] if case.is_frozen else [ratio(x, True) for x in LATER_TOKENS]
+    inference = [ratio(x, False) for x in LATER_TOKENS]
+    assert limits.demand.tokens == MEASURED_TOKENS  # so no longer call has had a turn
+    return training, inference
+
+
+CASES = {
+    "checkpoints": Case(),
+    "more layers": Case(layers=12),
+    "no checkpoints": Case(layers=4, checkpoints=None),
+    "reentrant": Case(checkpoints="reentrant"),
+    "autocast": Case(autocasts=True),
+    "autocast, no checkpoints": Case(layers=4, checkpoints=None, autocasts=True),
+    "offloading": Case(offloads=True),
+    "offloading, no checkpoints": Case(most=2, offloads=True, checkpoints=None),
+    "frozen": Case(is_frozen=True),
+    "llama": Case(is_llama=True),
+    "llama, no checkpoints": Case(layers=4, checkpoints=None, is_llama=True),
+    "llama, autocast": Case(layers=4, checkpoints=None, autocasts=True, is_llama=True),
+    "llama, reentrant": Case(checkpoints="reentrant", is_llama=True),
+    "llama, frozen": Case(is_frozen=True, is_llama=True),
+}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("name", CASES)
+def test_the_prediction_bounds_the_peak(gpus, tmp_path, name):
+    case = CASES[name]
+    env = mock_gpu.settings(without_values=True, longest_index=2 * max(LATER_TOKENS))
+    imports = [LLAMA] if case.is_llama else []
+    for training, inference in gpus(ratios_of, case, tmp_path, env=env, imports=imports):
+        assert all(1 <= x <= case.most for x in training), training
+        assert all(1 <= x <= 2 for x in inference), inference
+
+
+def test_a_call_grows_with_its_fastest_part():
+    def sizes(text, patches):
+        inputs = {"ids": torch.ones(1, text, dtype=torch.long), "pixels": torch.ones(patches, 3)}
+        return sizes_of(inputs, 0)
+
+    counts = TokenCounts()
+    measured = sizes(2000, 8000)
+    counts.add(measured, 8000, {2000, 8000}, 2)
+    assert counts.growth_of_parts(sizes(6000, 2000), measured) == 3
+    assert counts.growth_of_parts(sizes(1500, 4000), measured) == 0.75
+    assert counts.growth_of_parts(measured, sizes(2000, 0)) == math.inf
+
+
+def deferring_under_fsdp2(folder):
+    from torch.distributed.fsdp import fully_shard
+
+    start(folder)
+    width = 64
+    ids = torch.randint(width, (1, 100)).cuda()
+    for vocabulary in (width, 3 * width):
+        model = llama(Case(checkpoints=None), vocabulary, width).cuda()
+        for module in (*model.model.layers, model):
+            fully_shard(module)
+        model(ids, labels=ids).loss.backward()  # The first call takes turns.
+        model.zero_grad()
+        heads = head.layers_like(model, (vocabulary, width))
+        gradients = []
+        for deferred in ((), heads):
+            with head.deferring(deferred):
+                loss = model(ids, labels=ids).loss
+            loss.backward()
+            gradients.append([p.grad.to_local() for p in model.parameters()])
+            model.zero_grad()
+        torch.testing.assert_close(*gradients)
+        assert heads == (model.lm_head,)
+
+
+@pytest.mark.thorough
+def test_layers_with_the_shape_of_the_head_are_not_deferred(gpus, tmp_path):
+    gpus(deferring_under_fsdp2, tmp_path, imports=[LLAMA])
