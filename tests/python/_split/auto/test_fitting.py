@@ -6,18 +6,24 @@ from unittest import mock
 
 import pytest
 import torch
-from gpu.test_turns_in_call import compare_on_gpus
+import torch.distributed as dist
+from gpu.support import fully_shard
+from gpu.test_turns_in_call import compare_on_gpus, join
 from turns.support import launch as launch
 from turns.support import set_variable
+from turns.support import with_deepspeed as with_deepspeed
+from versions import needs
 
 import seqsync
 import seqsync.torch
 from _split import loops, short
-from _split.support import PROBES, Job, Net, compare, error, expecting
+from _split.auto.support import chosen_sizes
+from _split.support import PROBES, WIDTH, Job, Net, compare, error, expecting
 from _split.test_loops import cases
 from _split.test_offers import frozen, splitting, validate
 from seqsync import _run_job
 from seqsync.torch._split.calls import fitting
+from seqsync.torch._split.model.watched import MARK
 from seqsync.torch._split.short import room
 
 pytestmark = pytest.mark.slow
@@ -107,6 +113,8 @@ class NeedsMoreThanPredicted(Net):
 
     def forward(self, x):
         self.calls += 1
+        if torch.is_inference_mode_enabled():
+            x.mul_(2)
         y = super().forward(x + torch.rand((), device=x.device))
         if os.environ.get("SEQSYNC_SPLIT") and seqsync.torch.local_part(y).shape[1] > 1100:
             globals()["PROBES"]["failures"] += 1
@@ -121,6 +129,7 @@ def wrong_prediction(job):
     for lengths in (1050, 1200), (1200, 1150), (1050, 1060):
         validate(job, model, tokens=lengths[job.rank])
         job.log.append(model.module.calls)
+    validate(job, model, torch.inference_mode, tokens=(1050, 1200)[job.rank])
     job.train(model, lambda x, _: error(model(x), x), steps=1)
 
 
@@ -132,4 +141,107 @@ def _with_wrong_predictions(folder):
 
 @thorough
 def test_a_call_without_gradients_takes_turns_if_it_runs_out_of_memory(gpus, tmp_path):
-    assert gpus(_with_wrong_predictions, tmp_path) == [1, 2]
+    assert gpus(_with_wrong_predictions, tmp_path) == [1, 3]
+
+
+@expecting(whole=True)
+def one_rank_fails(job):
+    PROBES["failures"] = 0
+    model = job.wrap(NeedsMoreThanPredicted)
+    job.train(model, lambda x, _: error(model(x), x), steps=1)
+    model.eval()
+    with torch.no_grad():
+        job.log.append(model(job.batch(1200 if job.rank == 1 else 1050)).std().item())
+
+
+def _with_a_failure_in_one_group():
+    def guarded(*arguments):
+        return fitting.Fit(arguments[-1], fits_whole=True, may_fail=True)
+
+    with mock.patch.object(fitting, "_without_gradients", guarded):
+        compare(2, cases("ZeRO-2", one_rank_fails))
+    return PROBES["failures"]
+
+
+@thorough
+@pytest.mark.xdist_group("frameworks")
+def test_only_one_group_needs_a_second_attempt(launch, with_deepspeed):
+    assert launch(_with_a_failure_in_one_group, workers=4) == [0, 1, 0, 0]
+
+
+class WithShortCut(Net):
+    def __init__(self):
+        super().__init__(layers=8)
+
+    def forward(self, x, is_deep):
+        return super().forward(x) if is_deep else self.last(self.blocks[0](x))
+
+
+def _sizes_of_kinds():
+    set_variable("auto")
+    job = Job("DDP")
+    model = job.wrap(WithShortCut, find_unused_parameters=True)
+
+    def size_of_last_step(is_deep):
+        for _ in range(2):
+            error(model(job.batch(100), is_deep), 1).backward()
+        return sizes[-1]
+
+    with chosen_sizes() as sizes, mock.patch.object(room, "free_bytes", lambda _: 400_000):
+        model.requires_grad_(False).module.last.requires_grad_(True)
+        found = [size_of_last_step(True)]
+        model.requires_grad_(True)
+        found += map(size_of_last_step, (False, True, False))
+        sum(error(model(job.batch(100), False), 1) for _ in range(3)).backward()
+    return found, vars(model.module)[MARK].short_calls.calls_in_backward
+
+
+@thorough
+def test_flags_and_unfrozen_layers_have_their_own_predictions(launch):
+    assert launch(_sizes_of_kinds) == [([1, 1, 2, 1], 3)] * 2
+
+
+class WithFrontend(Net):
+    def __init__(self):
+        super().__init__()
+        self.frontend = torch.nn.Conv1d(1, WIDTH, 320, 320)
+
+    def forward(self, audio):
+        return super().forward(self.frontend(audio[:, None]).mT)
+
+
+def _sizes_of_speech():
+    set_variable("auto")
+    job = Job("DDP")
+    model = job.wrap(WithFrontend)
+    with chosen_sizes() as sizes:
+        job.train(model, lambda *_: model(torch.randn(1, (160000, 16000)[job.rank])).mean())
+    return sizes
+
+
+@thorough
+def test_samples_of_audio_do_not_count_as_work_of_the_layers(launch):
+    assert launch(_sizes_of_speech) == [[2, 1, 1]] * 2
+
+
+def _devices_with_offloaded_weights(folder):
+    from torch.distributed.fsdp import CPUOffloadPolicy
+
+    join(folder)
+    set_variable("auto")
+    job = Job("none", "cuda")
+    torch.manual_seed(0)
+    model = Net()
+    mesh = dist.device_mesh.init_device_mesh("cuda", (2,))
+    for module in (*model.blocks, model):
+        fully_shard(module, mesh=mesh, offload_policy=CPUOffloadPolicy(pin_memory=False))
+    with mock.patch.object(room, "free_bytes", wraps=room.free_bytes) as free_bytes:
+        for _ in range(2):
+            error(model(job.batch()), 1).backward()
+    return {call.args[0].type for call in free_bytes.call_args_list}
+
+
+@thorough
+@needs("torch", "2.6", "the public FSDP2")
+def test_offloaded_weights_leave_the_decision_to_the_gpu(gpus, tmp_path):
+    assert gpus(_devices_with_offloaded_weights, tmp_path) == [{"cuda"}] * 2

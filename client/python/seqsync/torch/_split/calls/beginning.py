@@ -30,7 +30,7 @@ from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.limits import Fit
 from seqsync.torch._split.short.planner import TurnPlan, cost_of_turn
-from seqsync.torch._split.short.tokens import samples_in, sizes_of
+from seqsync.torch._split.short.tokens import flags_of, samples_in, sizes_of
 from seqsync.torch._split.state import frozen
 from seqsync.torch._split.state.reach import shown
 from seqsync.torch._split.turns import request
@@ -165,11 +165,13 @@ def _agree(
     autocast = torch.is_autocast_enabled(device.type) and torch.get_autocast_dtype(device.type)
     limits = None if step and step.generates else model.short_calls.limits(module, has_gradients)
     fit, cost = Fit(math.inf, False), Cost()
+    kind = fitting.kind_of_call(model, module)
     if limits and not state.was_too_large:
+        limits.select((kind, flags_of(inputs)))
         samples = samples_in(inputs)
         model.short_calls.input_sizes = sizes_of(inputs, len(arguments.data))
         fit = fitting.fit(model, module, model.short_calls.input_sizes, samples, bool(step))
-        cost = cost_of_turn(limits.transformer, fit.tokens, samples, size)
+        cost = cost_of_turn(limits.transformer, limits.token_share * fit.tokens, samples, size)
 
     rows = model.meetings.meet(
         Meeting.CALL,
@@ -203,9 +205,10 @@ def _agree(
     saved = _saved_call(state, model, module, method, inputs, arguments, len(plan.sizes))
     _check_weights(model, saved, any(x.has_skipped_weights for x in summaries))
     if not retry:  # The other groups have made this check with the first attempt, and have gone on.
-        _check_threads(model, saved)
+        _check_threads(model, saved, is_second_attempt=any(x.has_result for x in summaries))
     saved.needs_padding = not (step and step.reads_only_loss)
     saved.limits = limits
+    saved.kind = kind
     saved.position = fitting.position_of_call(model)
     return _in_turns(state, model, saved, plan, summaries, retry)
 
@@ -272,12 +275,16 @@ def _check_weights(model: WatchedModel, saved: request.Request, are_some_skipped
         raise ObstacleError(obstacles.NO_LONGER_AVERAGED, Inside.NOTHING)
 
 
-def _check_threads(model: WatchedModel, saved: request.Request) -> None:
+def _check_threads(model: WatchedModel, saved: request.Request, is_second_attempt: bool) -> None:
     """Raises if another thread would find other ranks' entries in a container. Collective."""
     meets_other_groups = model.communicates and model.has_several_groups
     if saved.shares_containers or meets_other_groups or saved.runtime is not model.runtime:
         path = saved.state.large.conflict()
-        if any(flag for flag, *_ in model.meetings.meet(Meeting.CALL, 0, path is not None)):
+        if is_second_attempt:  # A group without a failed call has gone on.
+            answers = saved.runtime.group.numbers(path is not None)
+        else:
+            answers = model.meetings.meet(Meeting.CALL, 0, path is not None)
+        if any(flag for flag, *_ in answers):
             name = shown(path) if path else "a container on another rank"
             raise ObstacleError(f"both the model and another thread use {name}")
 

@@ -13,6 +13,8 @@ import torch
 from torch import nn
 
 from seqsync._messages import format_size
+from seqsync.torch._core import streams
+from seqsync.torch._internals import tree
 from seqsync.torch._split import phases
 from seqsync.torch._split.memory import holders
 from seqsync.torch._split.model import watched
@@ -33,6 +35,14 @@ def position_of_call(model: WatchedModel) -> int:
     return len(model.short_calls.awaiting) + _awaiting_turns(model)
 
 
+def kind_of_call(model: WatchedModel, module: nn.Module) -> object:
+    """Returns what sets a call apart from others, besides its arguments. See `Limits.select`."""
+    if not (torch.is_grad_enabled() and model.run.is_auto):
+        return None
+    trainable = bytes([p.requires_grad for p in tree.parameters(module)])
+    return model.line, position_of_call(model), module.training, trainable
+
+
 def _awaiting_turns(model: WatchedModel) -> int:
     return sum(call.model is model for call in phases.of_process(*phases.AWAITING_BACKWARD))
 
@@ -48,10 +58,11 @@ def fit(
         return found
     if not (model.run.is_auto and threshold):
         return Fit(tokens, tokens <= threshold)
-    # The limit from the log counts on deferred logits, which only a first turn can find.
-    if torch.is_grad_enabled() and module not in model.changing:
-        return found
-    can_defer = _can_defer(model, module, model.short_calls.limits(module, True))
+    # The limit from the log counts on deferred logits, which only a long enough turn can find.
+    trained = model.short_calls.limits(module, True)
+    if torch.is_grad_enabled() and trained.needs_measuring(sizes):
+        return Fit(tokens, False)
+    can_defer = _can_defer(model, module, trained)
     defers = can_defer and (found.defers_logits or not found.fits_whole)
     least_ranks = found.least_ranks and max(found.least_ranks, math.ceil(tokens / threshold))
     return Fit(tokens, tokens <= threshold, defers, least_ranks=least_ranks)
@@ -119,7 +130,8 @@ def _without_gradients(
     """Predicts from a turn of the module, or from one of the model that it is a part of."""
     kinds = (module, False), (module, True), (model.module, True)
     measured = (model.short_calls.limits(*kind) for kind in kinds)
-    limits = next((x for x in measured if x.can_predict(sizes, tokens)), None)
+    near = (x for x in measured if any(x.can_predict(sizes, tokens) for _ in x.measured_kinds()))
+    limits = next(near, None)
     if limits is None:
         return Fit(tokens, False)
     device = _device_of(model)
@@ -128,8 +140,10 @@ def _without_gradients(
     allowed = _USABLE * free
     if not model.run.is_auto:
         allowed = min(allowed, _below_training_peak(device))
-    equivalent = limits.equivalent(sizes, tokens)
-    needed, defers = _bytes_of_whole(model, module, limits, samples, equivalent, allowed)
+    needed, defers = max(
+        _bytes_of_whole(model, module, limits, samples, limits.equivalent(sizes, tokens), allowed)
+        for _ in limits.measured_kinds()
+    )
     may_fail = is_on_gpu and needed > _HARMLESS * free and model.failures.can_restart()
     return Fit(tokens, needed <= allowed, defers, may_fail)
 
@@ -143,7 +157,7 @@ def _below_training_peak(device: torch.device) -> float:
     are_saved = any(map(position_of_call, models))  # as when a teacher follows its student
     rooms = [0.0]
     for limits in (x for model in models for x in model.short_calls.training_limits()):
-        if turn := limits.demand:
+        for turn in limits.measured_kinds():
             in_use = turn.footprint.saved.kept if are_saved else 0
             rooms.append(limits.bytes_of_turn(turn.tokens, turn.samples, turn.ranks) - in_use)
     return max(rooms)
@@ -206,8 +220,10 @@ def _report_limit(
 
 
 def _device_of(model: WatchedModel) -> torch.device:
-    """Spares a process without GPUs the search through all weights."""
-    return model.runtime.device if torch.cuda.is_initialized() else torch.device("cpu")
+    """Returns the device of the activations, also if the weights are offloaded."""
+    if not torch.cuda.is_initialized():
+        return torch.device("cpu")
+    return streams.device_of(model.runtime.device)
 
 
 def _can_defer(model: WatchedModel, module: nn.Module, limits: Limits) -> bool:

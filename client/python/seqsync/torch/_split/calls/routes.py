@@ -226,7 +226,7 @@ class _Route:
             result = model.meetings.offer(self._module, needs_turns, seconds, source_line())
         if result.needs_turns:
             return (yield from self._run_accepted())
-        self._whole = note.short_call(self._name)
+        self._whole = note.short_call(self._name, model)
         if result.why_alone:
             line = source_line()
             reason = f"other ranks do not make the call at {line}: {result.why_alone}"
@@ -247,7 +247,7 @@ class _Route:
 
     def _surely_fits(self) -> bool:
         fit = self._fit()
-        return fit.fits_whole and not fit.may_fail
+        return fit.fits_whole and not (fit.may_fail or fit.defers_logits)
 
     def _fit(self) -> Fit:
         sizes = tokens.sizes_of(self._inputs, 0)
@@ -259,6 +259,8 @@ class _Route:
         restore_streams = streams.snapshot(device_of(self._module, ()))
         saved = SavedState(Reach(self._module, self._inputs.values()), set(), LargeCache())
         writes = saved.unsaved_writes(self._inputs)
+        # PyTorch does not count the writes to these.
+        copies = [(x, x.clone()) for x in tensors_of(self._inputs).values() if x.is_inference()]
         try:
             with head.deferring(heads):
                 return (yield from self._run_whole())
@@ -269,6 +271,11 @@ class _Route:
             if self._model.meetings.offer(self._module, True, offers.LONG_WAIT_SECONDS).why_alone:
                 raise
         saved.restore()
+        with torch.inference_mode():
+            for x, before in copies:
+                if not x.equal(before):
+                    x.copy_(before)
+        del copies
         restore_streams()
         self._state.was_too_large = True
         self._state.move_to(Phase.NEW)
@@ -330,7 +337,7 @@ class _Route:
             model.count_call(self._module, plan)
             if results:
                 return results.pop()
-            self._whole = note.short_call(self._name)
+            self._whole = note.short_call(self._name, model)
             if plan.may_fail:
                 result = yield from self._run_whole_if_it_fits(plan.heads)
                 self._serve_failed_calls()

@@ -112,7 +112,7 @@ def _run_for_script(
     models = _models_of_pass(calls, nodes, leaves)
     for model in {call.model for call in calls}:
         owner.count_graph(model, nodes, leaves.values())
-        model.short_calls.calls_in_backward = max(model.short_calls.calls_in_backward, len(calls))
+    _count_calls(calls, models)
     del nodes
     due = [x for x in models if x.reducer.is_due]
     wish = Wish(kwargs["accumulate_grad"], None, creates_graph, retains_graph, set(), {})
@@ -139,6 +139,14 @@ def _run_for_script(
             call.wish = None
     _finish(calls, models, due)
     return result
+
+
+def _count_calls(calls: list[CallInTurns], models: list[WatchedModel]) -> None:
+    """Tells `auto` how many calls share the free memory before one backward pass."""
+    whole = [x for x in models if calls and x.short_calls.awaiting]
+    count = len(calls) + sum(len(x.short_calls.awaiting) for x in whole)
+    for model in (*whole, *(call.model for call in calls)):
+        model.short_calls.calls_in_backward = max(model.short_calls.calls_in_backward, count)
 
 
 def _concerns_turns(models: list[WatchedModel]) -> bool:

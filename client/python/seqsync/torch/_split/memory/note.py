@@ -34,6 +34,7 @@ _LISTED = 6  # holders
 _LARGE_SHARE = 0.25  # of the memory, from which on other processes or a gather are the cause
 _DOMINANT_SHARE = 0.75  # likewise for weights, gradients and optimizer states
 _SHORTEN = "Remove that cause (docs/reference/turns.md), or give this call shorter samples."
+_MISJUDGED = "its batch was predicted to fit"
 
 
 class Situation(NamedTuple):
@@ -64,7 +65,10 @@ def whole_call(name: str, reason: str, remedy: str = _SHORTEN) -> Situation:
     return Situation(f"has not split the call of {name}, since {reason}", remedy)
 
 
-def short_call(name: str) -> Situation:
+def short_call(name: str, model: WatchedModel) -> Situation:
+    if model.run.is_auto and model.run.threshold() is None:
+        remedy = f"Set SEQSYNC_SPLIT={model.run.size()}, or SEQSYNC_SPLIT_ABOVE below its tokens."
+        return whole_call(name, _MISJUDGED, remedy)
     remedy = "Set SEQSYNC_SPLIT_ABOVE below the tokens of this batch, or to 0."
     return whole_call(name, "its batch counts as short", remedy)
 
@@ -165,7 +169,8 @@ def _text(error: BaseException, situation: Situation) -> str:
         sizes = Counter()
     remedy = situation.remedy
     if shortage:
-        remedy = _remedy_for_other_memory(shortage, sizes.total()) or remedy
+        if _MISJUDGED not in situation.text:
+            remedy = _remedy_for_other_memory(shortage, sizes.total()) or remedy
         sizes["activations and other tensors"] = shortage.allocated - sizes.total()
         sizes["memory outside this process's allocator"] = shortage.outside
     held = [f"{format_size(nbytes)} of {name}" for name, nbytes in (+sizes).most_common(_LISTED)]

@@ -62,7 +62,8 @@ class Replays:
         size = self._model.runtime.group.size
         # This is a share of a forward pass. A step costs three, or with checkpoints four.
         repeated = (size - 1) / size
+        flops = "the FLOPs of a call with turns" if self._model.run.is_auto else "its FLOPs"
         self._model.run.report(
             f"repeats {size - 1} of {size} forward passes of {name}, which "
-            f"adds {repeated / 4:.0%} to {repeated / 3:.0%} to its FLOPs, since {reason}"
+            f"adds {repeated / 4:.0%} to {repeated / 3:.0%} to {flops}, since {reason}"
         )

@@ -7,9 +7,10 @@ A resumed run begins again without any share, and so needs no more memory than t
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from typing import NamedTuple
 
 import torch
@@ -31,6 +32,7 @@ _SCORE_BYTES = 12  # for a pair and a head: the score, its softmax and a gradien
 _POSITIONS = 8  # later calls before one backward pass count as the last of these
 _LONGER = 1.5  # times the tokens of the measured turn, from which on another one is measured
 _REACH = 4  # likewise, up to which memory is predicted
+_KINDS_KEPT = 64
 
 _events = itertools.count(1)  # orders the first calls and the turns of all modules
 
@@ -45,6 +47,14 @@ class Fit(NamedTuple):
     least_ranks: int = 0  # of its turn; 0 stands for the largest group
 
 
+@dataclasses.dataclass
+class _Measured:
+    """Describes the longest measured turn of one kind of call."""
+
+    tokens: float = 0
+    demand: Demand | None = None  # unless that turn has hidden its memory
+
+
 class Limits:
     """Learns from the split calls of one module how large a whole call may be.
 
@@ -54,8 +64,9 @@ class Limits:
 
     def __init__(self, module: nn.Module) -> None:
         self.transformer = AssumedTransformer.like(module)
-        self.demand: Demand | None = None  # of the longest measured turn
-        self._measured_tokens = 0.0  # also if that turn has hidden its memory
+        self.token_share = 1.0  # of its tokens that reach the layers, as after a speech frontend
+        self.kinds: dict[Hashable, _Measured] = {}  # see `select`
+        self._selected = _Measured()
         self._counts = TokenCounts()
         self._shares = [0.0] * (_POSITIONS + 1)  # in tokens, of the largest calls
         self._head: tuple[int, int] | None = None  # the classes and the width of deferred logits
@@ -77,6 +88,9 @@ class Limits:
         are_unknown = call.has_split_pixels and attended <= call.group.size
         first = 0 if are_unknown else call.first_tokens
         self._counts.add(sizes, first, call.attended_tokens, call.group.size)
+        if first and call.group.size == ranks and not call.has_skipped_padding:
+            computed = call.flops.total() / (2 * max(self.transformer.weights, 1))
+            self.token_share = min(max(attended, computed) / first, 1) or 1
         may_skip_padding |= call.has_skipped_padding
         tokens = attended if may_skip_padding else max(attended, first)
         share = tokens / ranks
@@ -93,12 +107,35 @@ class Limits:
             self._kv_bytes = max(self._kv_bytes, nbytes)
         self._is_compiled |= bool(call.graphs)
 
+    def select(self, kind: Hashable) -> None:
+        """Has the following methods measure and predict this kind of call.
+
+        One module may encode or decode as a flag says, and needs more once its layers are unfrozen.
+        """
+        self._selected = self.kinds[kind] = self.kinds.pop(kind, _Measured())
+        if len(self.kinds) > _KINDS_KEPT:
+            del self.kinds[next(iter(self.kinds))]
+
+    @property
+    def demand(self) -> Demand | None:
+        return self._selected.demand
+
+    def measured_kinds(self) -> Iterator[Demand]:
+        """Selects each kind that has a demand, one after the other."""
+        for measured in self.kinds.values():
+            if measured.demand:
+                self._selected = measured
+                yield measured.demand
+
+    def needs_measuring(self, sizes: Sizes) -> bool:
+        return self.equivalent(sizes, self.predict(sizes)) > _REACH * self._selected.tokens
+
     def is_worth_measuring(self, sizes: Sizes) -> bool:
-        return self.equivalent(sizes, self.predict(sizes)) > _LONGER * self._measured_tokens
+        return self.equivalent(sizes, self.predict(sizes)) > _LONGER * self._selected.tokens
 
     def add_memory(self, sizes: Sizes, samples: int, call: RecordedCall, allocated: int) -> None:
         """Follows `add` for a turn that was worth measuring, and has kept `allocated` bytes."""
-        tokens = self._measured_tokens = self.predict(sizes)
+        tokens = self._selected.tokens = self.predict(sizes)
         footprint = call.footprint
         if footprint is None or math.isinf(tokens):
             return
@@ -115,7 +152,7 @@ class Limits:
         if footprint.is_partial:  # These bytes may be copies of weights, or hidden activations.
             whole.kept += uncounted * call.group.size
         earlier = self.demand
-        self.demand = Demand(
+        demand = self._selected.demand = Demand(
             footprint,
             sizes,
             tokens,
@@ -126,8 +163,8 @@ class Limits:
             may_store_scores=not has_attention or self._pair_bytes > _MASK_BYTES,
         )
         if earlier and len(earlier.footprint.losses) == len(footprint.losses):
-            self.demand.script = earlier.script * tokens / earlier.tokens
-            self.demand.has_whole_logits = earlier.has_whole_logits
+            demand.script = earlier.script * tokens / earlier.tokens
+            demand.has_whole_logits = earlier.has_whole_logits
 
     def equivalent(self, sizes: Sizes, tokens: float) -> float:
         """Returns the tokens of a call that is like the measured one, and in no part smaller.

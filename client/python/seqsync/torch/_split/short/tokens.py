@@ -45,6 +45,11 @@ def sizes_of(inputs: Inputs, pickled_bytes: int) -> Sizes:
     return sizes
 
 
+def flags_of(inputs: Inputs) -> frozenset[tuple[str, bool]]:
+    """Returns the arguments that are given, and which are False. Both may choose other layers."""
+    return frozenset((name, x is False) for name, x in inputs.items() if x is not None)
+
+
 def samples_in(inputs: Inputs) -> int:
     """Returns the fewest samples that the shapes allow, with which attention has the most work."""
     return min((len(x) for x in tensors_of(inputs).values() if x.ndim > 1), default=1) or 1

@@ -47,7 +47,7 @@ from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short import room
-from seqsync.torch._split.short.tokens import samples_in, sizes_of
+from seqsync.torch._split.short.tokens import flags_of, samples_in, sizes_of
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers, LateWrite
 from seqsync.torch._split.state.operands import Operands
 from seqsync.torch._split.turns import writes
@@ -208,8 +208,10 @@ class Passes:
         earlier = weakref.ref(adapter.latest) if adapter.latest else lambda: None
         limits = request.limits
         samples = samples_in(inputs)
+        if limits:
+            limits.select((request.kind, flags_of(inputs)))
         is_measured = limits is not None and limits.is_worth_measuring(sizes)
-        allocated = room.allocator_bytes(request.device, "allocated") if is_measured else 0
+        allocated = room.allocator_bytes(request.stream_device, "allocated") if is_measured else 0
         with (
             patched(self._runtime.weights, "are_compared", request.has_compared_weights),
             patched(self._runtime.parameters, "turns", self._group.size),
@@ -226,7 +228,7 @@ class Passes:
         ranks = self._model.runtime.group.size
         limits.add(sizes, call, request.position, not request.needs_padding, ranks)
         if is_measured and isinstance(call, RecordedCall):
-            allocated = room.allocator_bytes(request.device, "allocated") - allocated
+            allocated = room.allocator_bytes(request.stream_device, "allocated") - allocated
             limits.add_memory(sizes, samples, call, allocated)
             if self._model.run.is_auto and not limits.demand:
                 name = type(request.module).__name__

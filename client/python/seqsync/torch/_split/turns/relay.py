@@ -493,7 +493,7 @@ class CallInTurns:
                 self._on_worker(self._serve_all, grads, only, not wish.unfinished)
         if not wish.unfinished:
             self.model.replays.end_step()
-            self.model.short_calls.note_peak(self._request.device)
+            self.model.short_calls.note_peak(self._request.stream_device)
         self._due = self._turns[::-1]  # for `retain_graph`
         input_grads, self._input_grads = self._input_grads, []
         return input_grads

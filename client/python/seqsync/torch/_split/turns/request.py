@@ -130,6 +130,7 @@ class Request:
         self.runs_whole = False  # on this rank, beside the turns of others
         self.inner_outputs = InnerOutputs()  # once the script has them
         self.position = 0  # see `Limits`
+        self.kind: object = None  # for `Limits.select`, together with the owner's flags
         self.device = runtime.device
         self.stream_device = streams.device_of(self.device)
         self.surroundings = Surroundings(self.stream_device)
