@@ -29,6 +29,11 @@ IMPOSSIBLE = [
     for zero in ("zero2", "zero3")
     for other in (("precision", "bfloat16"), ("accumulation", "no_sync"))
 ]
+# ZeRO-3 does not gather `out_proj` of a compiled `nn.MultiheadAttention`, also without seqsync.
+IMPOSSIBLE += [
+    {("mode", mode), ("model", "encoder"), ("wrapper", "zero3"), ("compiler", "aot_eager")}
+    for mode in ("variable", "auto")
+]
 
 
 @dataclasses.dataclass(frozen=True)
