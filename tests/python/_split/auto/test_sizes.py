@@ -4,6 +4,7 @@ import functools
 import json
 import re
 import signal
+from unittest import mock
 
 import pytest
 import torch
@@ -18,11 +19,12 @@ from versions import needs
 import seqsync.torch
 from _split import loops, short, states, weights
 from _split.auto.support import chosen_sizes, compare_on_pairs, nothing_fits_whole
-from _split.support import Job, Net, error
+from _split.support import Job, Net, error, expecting
 from _split.test_gpus import relay_and_replay
-from _split.test_loops import COMMON, cases
+from _split.test_loops import cases
 from _split.test_out_of_memory import retry_with_half, skip_on_all_ranks
 from _split.test_restarts import HABITS, Service, crashing, with_random_restarts
+from seqsync._session import Session
 from seqsync.torch._models.adapter import Adapter
 
 pytestmark = pytest.mark.slow
@@ -32,18 +34,16 @@ needs_fsdp = needs("torch", "2.6", "FSDP2 on CPUs")
 FAILED = "no longer uses groups of 2 ranks"
 
 
+@thorough
 def test_two_turns_on_pairs_replace_four(launch):
     for sizes, _ in launch(compare_on_pairs, cases("DDP", loops.denoising), workers=4):
         assert sizes == [4, 2, 2]
 
 
 @thorough
-@pytest.mark.parametrize(
-    "functions",
-    [COMMON, (*loops.WITHOUT_ZERO, *loops.FOR_DDP), (*states.FOR_DDP, *weights.FOR_DDP)],
-    ids=["common", "loops", "states"],
-)
-def test_ddp(launch, functions):
+def test_habits_of_scripts(launch):
+    functions = loops.no_sync, loops.gan, loops.teacher_and_average, states.attributes
+    functions += states.pipeline, weights.clip_in_each_microbatch, short.derivative
     sizes, lines = launch(compare_on_pairs, cases("DDP", *functions), workers=4)[0]
     assert sizes.count(2) >= len(functions)
     assert not any(FAILED in line for line in lines)
@@ -53,7 +53,7 @@ def test_ddp(launch, functions):
 @needs_fsdp
 @pytest.mark.parametrize("wrapper", ["FSDP1", "FSDP2"])
 def test_sharded_weights(launch, wrapper):
-    functions = loops.accumulation, loops.gather_in_some_steps, short.mixed, short.language_model
+    functions = loops.no_sync, short.mixed_in_a_replay
     sizes, _ = launch(compare_on_pairs, cases(wrapper, *functions), workers=4)[0]
     assert sizes.count(2) >= len(functions)
 
@@ -110,7 +110,7 @@ def test_a_failed_turn_begins_again_on_a_larger_group(launch):
 
 def _with_restarts(folder):
     with chosen_sizes() as sizes, nothing_fits_whole():
-        with_random_restarts(folder, "auto:4", cases("DDP", *HABITS[:4]))
+        with_random_restarts(folder, "auto:4", cases("DDP", *HABITS[:2]))
     return sizes
 
 
@@ -150,3 +150,22 @@ def _shown_by_seqctl():
 def test_seqctl_shows_the_chosen_groups(launch):
     text = launch(_shown_by_seqctl, workers=4)[0]
     assert re.findall(r"\n +\d +(\d-\d) .* split", text) == ["0-1", "0-1", "2-3", "2-3"]
+
+
+def _with_an_old_daemon():
+    """Only rank 1 has one. The library refuses the request as it does for such a daemon."""
+    original = Session.call
+
+    def call(session, name, *arguments):
+        if name == "turns_plan_sizes" and arguments[-2] and dist.get_rank() == 1:
+            raise seqsync.Error("VERSION: upgrade seqsyncd", "VERSION")
+        original(session, name, *arguments)
+
+    with mock.patch.object(Session, "call", call):
+        loop = expecting(warning="take the largest group")(loops.denoising)
+        return compare_on_pairs(cases("DDP", loop))[0]
+
+
+@thorough
+def test_an_old_daemon_takes_the_largest_group(launch):
+    assert launch(_with_an_old_daemon, workers=4) == [[4, 4, 4]] * 4

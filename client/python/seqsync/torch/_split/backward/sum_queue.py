@@ -176,7 +176,7 @@ class SumQueue:
 
     def _recover(self, bucket: Tensor, count: int) -> list[int]:
         """Follows a sum that has failed after `count` elements, and returns as `_sum_in_daemon`."""
-        store = dist.PrefixStore(f"failure {self._sums}", self._store)
+        store = dist.PrefixStore(f"failure {self._sums}", self._store)  # type: ignore[attr-defined]
         tail_bytes = daemon_sum.bytes_for(bucket)
         tail = bucket.data_ptr() + bucket.nbytes - tail_bytes
         if count == len(bucket):
