@@ -14,6 +14,7 @@ from whole_jobs.scaling import USABLE_BYTES
 
 GAPS = 1 / 3  # of the longest call's memory, that a GPU has in addition for the allocator
 PREDICTION_GOAL = 1.3
+PREDICTIONS_REACHED = {"fsdp2": 2.03}  # with the default options
 LENGTH_GOAL = 0.95
 WHOLE = "whole calls"
 
@@ -42,7 +43,7 @@ def _rows_of_job(longest, draws, logs):
     if not auto:
         return
     yield from route_rows(auto)
-    yield from prediction_rows(auto)
+    yield from prediction_rows(auto, PREDICTIONS_REACHED.get(longest.name))
     at_longest = jobs.observe(tight._replace(is_auto=True), CallObserver, logs)
     ratio = _relative_length(at_longest, auto) / _relative_length(fixed, fixed)
     yield exact_row("longest sample over that of =N", ratio, "ratio", LENGTH_GOAL, True)
@@ -52,7 +53,7 @@ def _unless_out_of_memory(job, logs):
     try:
         return jobs.observe(job, CallObserver, logs)
     except pytest.fail.Exception as failure:
-        if "out of memory" not in str(failure):
+        if "OutOfMemoryError" not in str(failure):
             raise
         if job.is_split:
             print(f"{job}: {failure}", file=sys.stderr)
@@ -101,10 +102,10 @@ def ratios(records):
     return found
 
 
-def prediction_rows(records):
+def prediction_rows(records, reached=None):
     for kind, values in ratios(records).items():
         name = f"predicted over real, {kind}"
         is_judged = kind == WHOLE
         yield exact_row(f"{name}, least", min(values), "ratio", 1 if is_judged else None, True)
-        goal = Target(PREDICTION_GOAL if is_judged else None)
+        goal = Target(PREDICTION_GOAL, reached) if is_judged else None
         yield exact_row(f"{name}, most", max(values), "ratio", goal)

@@ -83,6 +83,20 @@ def test_a_job_that_loses_its_gain_fails_although_it_meets_the_goal():
     assert (row["ok"], row["regressed"]) == (True, True)
 
 
+@pytest.mark.parametrize(("predicted", "failing"), [(99, ["least"]), (110, []), (140, ["most"])])
+def test_a_wrong_prediction_fails_its_row(predicted, failing):
+    from whole_jobs import auto
+    from whole_jobs.calls import Call, Record
+
+    whole = Call(True, 10, {1: predicted}, before=0, real=100)
+    beside = Call(True, 10, {1: predicted}, before=0, real=500, is_beside_turns=True)
+    turn = Call(True, 100, {1: 1100, 2: 550}, before=0, real=500, ranks=2, is_beside_turns=True)
+    records = Record([whole, beside], 0, 0), Record([whole, turn], 0, 0)
+    assert auto.ratios(records)["turns on 2"] == [1.1]
+    rows = regressions(auto.prediction_rows(records))
+    assert [row["name"].split()[-1] for row in rows] == failing
+
+
 @pytest.mark.slow
 @pytest.mark.thorough
 def test_two_gpus_halve_the_activations_of_a_whole_job(tmp_path):
