@@ -4,13 +4,15 @@ import copy
 import os
 import pickle
 import signal
+import subprocess
+import sys
 from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 from _models.test_scripts import gloo
-from launch_support import until
+from launch_support import DEADLINE, until
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
@@ -319,3 +321,32 @@ def test_a_sum_survives_the_crash_of_a_daemon(launch, tmp_path, node):
             assert summed_share(torch.float32) == 1
 
     launch(main)
+
+
+ENDS_IN_A_SUM = """
+import os, torch
+from seqsync.torch._transport.daemon_sum import SharedBuffer
+
+torch.distributed.init_process_group("gloo")
+layers = (torch.nn.TransformerEncoderLayer(16, 2, 32, 0.0, batch_first=True) for _ in range(2))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
+for _ in range(2):
+    model(torch.randn(1, 64, 16)).sum().backward()
+if torch.distributed.get_rank():
+    SharedBuffer.sum = lambda *_: os._exit(0)  # so that torchrun leaves the other rank alone
+try:
+    model(torch.randn(1, 8, 16)).sum().backward()
+except RuntimeError:
+    print("the sum has failed")
+"""
+
+
+@thorough
+def test_no_rank_waits_for_one_that_has_ended_in_a_sum(tmp_path):
+    (script := tmp_path / "train.py").write_text(ENDS_IN_A_SUM)
+    command = sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"
+    variables = os.environ | {"SEQSYNC_SPLIT": "2"}
+    done = subprocess.run(
+        [*command, script], env=variables, capture_output=True, text=True, timeout=DEADLINE
+    )
+    assert "the sum has failed" in done.stdout, done.stderr

@@ -22,6 +22,7 @@ from _split.support import PROBES, WIDTH, Job, Net, compare, error, expecting
 from _split.test_loops import cases
 from _split.test_offers import frozen, splitting, validate
 from seqsync import _run_job
+from seqsync.torch._internals import compat
 from seqsync.torch._split.calls import fitting
 from seqsync.torch._split.model.watched import MARK
 from seqsync.torch._split.short import room
@@ -48,6 +49,7 @@ def _with_found_and_pinned_limit():
 
 
 @pytest.mark.oldest
+@pytest.mark.skipif(not compat.SHOWS_SAVED_TENSORS, reason="this PyTorch hides its saved tensors")
 def test_only_the_first_batches_and_one_that_does_not_fit_are_split(launch):
     lines, found, pinned = launch(_with_found_and_pinned_limit)[0]
     assert found == pinned == [[-60, -60, -50], [70], [-200, 50], [60]]  # split ones are negative

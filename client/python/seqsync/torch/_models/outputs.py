@@ -25,7 +25,7 @@ from seqsync.torch._internals import tree
 from seqsync.torch._internals.compat import buffers_of, parameters_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Samples
-from seqsync.torch._sharded import moves
+from seqsync.torch._sharded import moves, operand_log
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.logits import head
@@ -82,11 +82,18 @@ def complete(
         )
         outputs = map_tensors(outputs, converter.convert)
     reads.share(converter.converted.values())
-    # The owner of a turn sends its gradients to all ranks, and only a hook could change them.
-    is_turn = running.turn is not None and running.turn.module is call.context.module
-    if samples is None and call.in_forward and (call.has_hooks or not is_turn):
+    if samples is None and call.in_forward and _may_gradients_differ(call):
         call.expect_equal_gradients(converter.final_outputs)
     return outputs
+
+
+def _may_gradients_differ(call: SplitCall) -> bool:
+    """The owner of a turn sends its gradients to all, so only a hook changes them. Collective."""
+    log = operand_log.active.log
+    is_turn = running.turn is not None and running.turn.module is call.context.module
+    if call.has_hooks or not is_turn or log is None:
+        return True
+    return any(flag for (flag,) in call.group.numbers(log.has_tensor_hooks))
 
 
 def _state_in_objects(inputs: Inputs) -> set[int]:

@@ -27,6 +27,7 @@ import os
 import queue
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -68,6 +69,8 @@ class SumQueue:
         self._gloo: Any = None
         self._store: Any = None
         self._sums = 0  # that the daemon was asked for
+        # Gloo delivers a message only while its sender keeps it. A rank may be one failure behind.
+        self._notices: deque[Any] = deque(maxlen=2 * self._size)
         self._finding = _READY  # in the latest of them
         self._buffer = daemon_sum.SharedBuffer()
         self._has_room: bool | None = None
@@ -108,6 +111,7 @@ class SumQueue:
     def _run(self) -> None:
         while task := self._tasks.get():
             task()
+        self._notices.clear()
         self._gloo = self._store = None
 
     def _serve(self, request: _Request) -> None:
@@ -182,11 +186,20 @@ class SumQueue:
         if count == len(bucket):
             store.set("tail", ctypes.string_at(tail, tail_bytes))  # type: ignore[arg-type]
         store.set(str(self._rank), json.dumps([count, self._finding]))
+        peers = [rank for rank in range(self._size) if rank != self._rank]
+        for peer in peers:
+            with contextlib.suppress(RuntimeError):  # That rank has ended.
+                self._notices.append(self._gloo.send([_notice()], peer, self._sums))
         if count == len(bucket):
             return [count]
 
-        keys = list(map(str, range(self._size)))
-        store.wait(keys, self._timeout)
+        for peer in peers:  # Unlike a wait in the store, this notices a dead rank.
+            try:
+                self._gloo.recv([_notice()], peer, self._sums).wait()
+            except RuntimeError:
+                if not store.check([str(peer)]):
+                    raise
+        keys = map(str, range(self._size))
         counts, findings = zip(*(json.loads(store.get(key)) for key in keys), strict=True)
         if len(bucket) in counts:
             ctypes.memmove(tail, store.get("tail"), tail_bytes)
@@ -201,6 +214,11 @@ class SumQueue:
         else:
             self._report("has Gloo complete a sum of gradients, since a daemon has failed in it")
         return list(counts)
+
+
+def _notice() -> Tensor:
+    """Returns the message which says that a rank has posted how far it has come."""
+    return torch.zeros(1, dtype=torch.uint8, device="cpu")
 
 
 _queues: weakref.WeakKeyDictionary[Any, SumQueue] = weakref.WeakKeyDictionary()

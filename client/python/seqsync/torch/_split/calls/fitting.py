@@ -143,6 +143,7 @@ def _without_gradients(
     needed, defers = max(
         _bytes_of_whole(model, module, limits, samples, limits.equivalent(sizes, tokens), allowed)
         for _ in limits.measured_kinds()
+        if math.isfinite(limits.equivalent(sizes, tokens))  # or that kind lacks one of its inputs
     )
     may_fail = is_on_gpu and needed > _HARMLESS * free and model.failures.can_restart()
     return Fit(tokens, needed <= allowed, defers, may_fail)

@@ -259,9 +259,10 @@ class _Route:
         restore_streams = streams.snapshot(device_of(self._module, ()))
         saved = SavedState(Reach(self._module, self._inputs.values()), set(), LargeCache())
         writes = saved.unsaved_writes(self._inputs)
-        # PyTorch does not count the writes to these.
-        copies = [(x, x.clone()) for x in tensors_of(self._inputs).values() if x.is_inference()]
+        copies = []
         try:
+            # PyTorch does not count the writes to these.
+            copies = [(x, x.clone()) for x in tensors_of(self._inputs).values() if x.is_inference()]
             with head.deferring(heads):
                 return (yield from self._run_whole())
         except torch.cuda.OutOfMemoryError as error:
