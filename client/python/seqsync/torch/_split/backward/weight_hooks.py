@@ -40,7 +40,7 @@ def find(weights: Iterable[Tensor], with_nodes: bool) -> list[HookedWeight]:
     """Returns the `weights` that have a hook of the script, or with `with_nodes` their nodes."""
     found = []
     for p in weights:
-        if p.requires_grad and isinstance(p, nn.Parameter):
+        if isinstance(p, nn.Parameter) and p.requires_grad:
             tables = compat.gradient_hook_tables(p, with_nodes)
             if any(_is_of_script(hook) for table in tables for hook in table.values()):
                 found.append(HookedWeight(p, tables))
