@@ -208,9 +208,11 @@ def test_tokens_follow_the_input_that_has_them():
     assert counts.predict(clip(1)) >= 1560  # a patch has 2 x 2 pixels
     counts.add(clip(21), 21 * 1560, {21 * 1560 + 512}, 8)
     assert counts.predict(clip(1)) == 21 * 1560 + 512  # the prompt might have them
+    assert counts.is_ambiguous(clip(9)) and not counts.is_ambiguous(clip(21))
     counts.add(clip(9), 9 * 1560, {9 * 1560 + 512}, 8)
     counts.add(clip(1), 0, {8}, 8)  # it has split nothing
     assert counts.predict(clip(1)) == 1560 + 512
+    assert not counts.is_ambiguous(clip(1))
     assert counts.predict(clip(21, prompt=1)) >= 21 * 1560
     assert counts.predict(clip(1, prompt=9000)) >= 9000
     assert counts.predict(clip(1) | sizes_of({"audio": torch.empty(1, 80, 5000)}, 300)) >= 5000

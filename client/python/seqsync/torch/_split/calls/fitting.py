@@ -28,6 +28,7 @@ _NEGLIGIBLE = 0.1  # of the activations that a rank holds in a turn of another m
 _USABLE = 0.7  # of the free memory. The rest is for the allocator's gaps and for wrong predictions.
 _HARMLESS = 1 / 16  # of the free memory. No prediction is so wrong that such a call would fail.
 _COMMUNICATOR_BYTES = 2 << 30  # that NCCL may take for a further size of groups
+_FOR_COMMUNICATORS = 1 / 16  # of the free memory. They stay open, and shorten the longest sample.
 
 
 def position_of_call(model: WatchedModel) -> int:
@@ -180,6 +181,9 @@ def _by_free_memory(
 
     def fits_on(ranks: int) -> bool:
         is_new = device.type == "cuda" and ranks not in model.smaller_groups
+        communicators = (len(model.smaller_groups) + 1) * _COMMUNICATOR_BYTES
+        if is_new and communicators > _FOR_COMMUNICATORS * free:
+            return False
         return (
             limits.bytes_of_turn(tokens, samples, ranks) + is_new * _COMMUNICATOR_BYTES <= allowed
         )

@@ -179,6 +179,8 @@ class Limits:
     def can_predict(self, sizes: Sizes, tokens: float) -> bool:
         """Returns whether a call is near enough to the measured turn for the next two methods."""
         demand = self.demand
+        if torch.is_grad_enabled() and self._counts.is_ambiguous(sizes):
+            return False  # Its batches would look equal, and never be balanced.
         return demand is not None and self.equivalent(sizes, tokens) <= _REACH * demand.tokens
 
     def bytes_of_whole(self, tokens: float, samples: int, defers_logits: bool) -> float:

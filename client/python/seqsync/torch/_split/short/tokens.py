@@ -144,6 +144,15 @@ class TokenCounts:
                 growth = max(growth, ratio)
         return growth
 
+    def is_ambiguous(self, sizes: Sizes) -> bool:
+        """Returns whether two inputs predict very different tokens. One more turn settles that.
+
+        As long as all turns have had one length, a constant prompt explains them as well as a clip.
+        """
+        known = ((self._seen[name], size) for name, size in sizes.items() if name in self._seen)
+        tokens = [seen.most_ratio * size.elements for seen, size in known if seen.is_proportional]
+        return bool(tokens) and PROMPT_TOKENS < min(tokens) < max(tokens) / 2
+
     def predict(self, sizes: Sizes) -> float:
         """Returns the most tokens that a call may have, or infinity."""
         if not self._seen:
