@@ -127,8 +127,8 @@ def _train(job, model):
     traced = []
 
     def plan(planner, costs, fits_whole, *others):
-        if not traced:  # One turn is enough for the warm-up. All would double the benchmark's time.
-            fits_whole = workloads.one_long(False, True, len(costs))
+        if not traced:  # Turns for the further, equal batches would double the benchmark's time.
+            fits_whole = [rank % workloads.GROUP > 1 for rank in range(len(costs))]
         plans.append(original(planner, costs, fits_whole, *others))
         return plans[-1]
 

@@ -17,6 +17,7 @@ from dry_run import models
 K = 1024
 GROUP = 8
 EPOCH_STEPS = 4000
+HOST_SPREAD = 0.22  # of earlier runs in which the GPU waited for the host
 # The histogram of MagiAttention's benchmark: the most tokens of each bin, and its percentage.
 DOCUMENTS = {
     **{10: 0.22, 50: 2.91, 100: 5.2, 200: 10.23, 500: 28.19, K: 24.64, 2 * K: 15.65, 4 * K: 7.34},
@@ -111,24 +112,26 @@ def jobs():
     short = "batches of 8k after one of 128k"
     short_target = Target(1.02, reached=1.041, spread=ESTIMATE_SPREAD)
     with_auto = [
-        Row("documents, short steps first", Target(0.45), *documents),
-        Row("documents after one of 128k", Target(0.45), *documents),
-        Row("documents up to 8k", Target(1.03), *short_documents),
-        Row("equal batches of 32k, which fit", Target(1.03), equal(32 * K)),
+        Row("documents, short steps first", Target(0.45, 0.43, HOST_SPREAD), *documents),
+        Row("documents after one of 128k", Target(0.45, 0.396, HOST_SPREAD), *documents),
+        Row("documents up to 8k", Target(1.03, 1.016, ESTIMATE_SPREAD), *short_documents),
+        Row("equal batches of 32k", Target(1.03, 1.029, ESTIMATE_SPREAD), equal(32 * K)),
     ]
     with_8 = [
-        Row("documents, short steps first", Target(None, 4.35, 0.22), *documents),
+        Row("documents, short steps first", Target(None, 4.35, HOST_SPREAD), *documents),
         Row(short, short_target, [(0, one_long(128 * K, 8 * K)), *equal(8 * K)]),
-        Row("documents after one of 128k", Target(0.7, 0.534, 0.22), *documents),
+        Row("documents after one of 128k", Target(0.7, 0.534, HOST_SPREAD), *documents),
         Row("equal batches of 128k", Target(1.05, 1.045, ESTIMATE_SPREAD), equal(128 * K)),
     ]
     opens_pairs = 0, (10 * K,) * GROUP
     in_pairs = Row(
-        "equal batches of 10k, no checkpoints", Target(1.4), [opens_pairs, *equal(10 * K)]
+        "equal batches of 10k, no checkpoints",
+        Target(1.4, 1.197, HOST_SPREAD),
+        [opens_pairs, *equal(10 * K)],
     )
-    of_wan = Row("Wan 14B, mixed clips", Target(0.43), *clips)
-    of_small_wan = Row("Wan 1.3B, mixed clips", Target(0.58), *clips)
-    with_fsdp = Row("equal batches of 32k, FSDP2", Target(1.25), equal(32 * K))
+    of_wan = Row("Wan 14B, mixed clips", Target(0.43, 0.37, ESTIMATE_SPREAD), *clips)
+    of_small_wan = Row("Wan 1.3B, mixed clips", Target(0.58, 0.553, HOST_SPREAD), *clips)
+    with_fsdp = Row("equal batches of 32k, FSDP2", Target(1.25, 1.282, 0.12), equal(32 * K))
     with_lora = Row("equal batches of 32k, a LoRA", Target(1.12), equal(32 * K))
     on_two_nodes = Row(f"{short}, two nodes", short_target, equal(8 * K, 16))
     return {
