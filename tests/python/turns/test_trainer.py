@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 import transformers
+from _split.short import threshold
 from test_integrations import (
     SGD,
     Sample,
@@ -123,7 +124,8 @@ def with_uneven_evaluation(folder):
         tiny(vocab_size=8192), transformers.TrainingArguments(folder, **options), padded, samples(),
         long, compute_metrics=metrics, preprocess_logits_for_metrics=argmax,
     )  # fmt: skip
-    results = trained(trainer)
+    with threshold(0):  # These batches would fit, and then have plain logits.
+        results = trained(trainer)
     assert "SEQSYNC_SPLIT" not in os.environ or torch.Tensor not in kinds  # they are deferred
     return {"evaluation": results}
 
@@ -229,7 +231,8 @@ def _with_teacher_in_a_closure(folder):
     arguments = transformers.TrainingArguments(folder, **SGD)
     rows = [{"input_ids": x} for x in torch.randint(3, 90, (6, 70))]
     trainer = Distilling(tiny(), arguments, padded, rows)
-    trainer.train()
+    with threshold(0):  # The teacher's later calls would fit.
+        trainer.train()
     assert seqsync.torch.explain(teacher).batches == seqsync.torch.explain(trainer.model).batches
 
 
