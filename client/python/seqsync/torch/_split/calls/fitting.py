@@ -133,7 +133,8 @@ def _without_gradients(
     measured = (model.short_calls.limits(*kind) for kind in kinds)
     near = (x for x in measured if any(x.can_predict(sizes, tokens) for _ in x.measured_kinds()))
     limits = next(near, None)
-    if limits is None:
+    # After a turn, such attributes wait on the host. A whole call would leave them on the GPU.
+    if limits is None or model.has_large_attributes:
         return Fit(tokens, False)
     device = _device_of(model)
     is_on_gpu = device.type == "cuda"

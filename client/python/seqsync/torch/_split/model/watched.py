@@ -67,6 +67,7 @@ class WatchedModel(WrappedModel):
         self.arithmetic = Arithmetic()
         self.has_repeated = False  # a forward pass
         self.has_tensor_hooks = False  # as a split call has shown
+        self.has_large_attributes = False  # that a call leaves behind, such as attention maps
         self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
         self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`
         # By the called module and the size of the group

@@ -78,6 +78,10 @@ class Results:
         self.tensors: list[Tensor] = []
         self.large = Deliveries(group, owner)  # for which `tensors` has this rank's shards
         names = _names_of(value, common)
+        returned = set(map(id, tensors_of([value]).values()))
+        self.has_large_attributes = any(
+            _is_large(x) for x in packed.tensors if id(x) not in returned
+        )
         with agreed():
             parts = _with_parts_of_logits(packed.tensors)
             sources = [operands[0] if operands else _source_of(x) for x, _, operands in parts]

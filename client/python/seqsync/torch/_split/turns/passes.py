@@ -301,6 +301,7 @@ class Passes:
         # A whole pass logs no operators, so its owner goes by the turns.
         if (self.is_own or request.runs_whole) and self._first is None:
             self._note_unused_weights(log)
+        self._model.has_large_attributes |= results.has_large_attributes
         self._model.has_tensor_hooks |= log.has_tensor_hooks
         self._unchecked = Operands(log, request.stream_device, self._model.arithmetic)
 
