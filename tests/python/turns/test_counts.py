@@ -1,6 +1,7 @@
 """Bounds what a step costs the host: Python calls, walks of the model, exchanges and waits.
 
-Only the frames of seqsync count, so that the bounds hold for every version of PyTorch.
+Only the frames of seqsync count, so that the bounds hold for every version of PyTorch. The
+waits are an exception: PyTorch 2.4 has one more in some steps.
 """
 
 import os
@@ -22,7 +23,7 @@ from seqsync.torch._split.backward import sum_queue
 from turns.support import launch as launch
 from turns.support import set_variable
 
-pytestmark = [pytest.mark.slow, pytest.mark.oldest]
+pytestmark = pytest.mark.slow
 
 PACKAGE = os.path.dirname(seqsync.__file__)
 POLLING_THREADS = "seqsync-", "seqsync offers"
@@ -107,6 +108,7 @@ def check_counts(wrapper, device):
     return job, model
 
 
+@pytest.mark.oldest
 def test_ddp_on_cpus(launch):
     def main():
         job, model = check_counts("DDP", "cpu")
@@ -143,6 +145,7 @@ def test_fsdp_and_waits_on_gpus(gpus, tmp_path):
     gpus(check_on_gpus, tmp_path)
 
 
+@pytest.mark.oldest
 def test_a_walk_has_the_order_of_pytorch():
     model = Model()
     model.blocks[0].append(model.blocks[1])

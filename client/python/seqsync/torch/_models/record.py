@@ -191,7 +191,9 @@ class StepRecord:
         if reason := self._why_unmeasurable(module):
             self._give_up(reason)
             return None
-        return Measurement(module) if self._activations or self.must_measure else None
+        if self.must_measure:
+            return Measurement(module, predicts=True)
+        return Measurement(module) if self._activations else None
 
     def _why_unmeasurable(self, module: nn.Module) -> str | None:
         if not compat.SHOWS_SAVED_TENSORS:

@@ -75,7 +75,8 @@ class Span(NamedTuple):
 class Measurement:
     """Measures the activations of one outermost call. It keeps no tensor alive."""
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, predicts: bool = False) -> None:
+        self._predicts = predicts  # the memory of later calls will follow from it
         self.in_operator = False
         self.has_results = False  # new tensors are those of an operator, and not inputs of the call
         self.deferred_head: tuple[int, int] | None = None  # of the call, at its end
@@ -153,7 +154,7 @@ class Measurement:
         start = len(self._created)
         first_span = len(self._spans)
         created = self._whole.created
-        hooks = compat.saved_tensors_hooks() if torch.is_grad_enabled() else None
+        hooks = compat.saved_tensors_hooks() if self._predicts and torch.is_grad_enabled() else None
         with self._noting_saved(hooks) as saved:
             yield
         further = (value for span in self._spans[first_span:] for value in span.further)
@@ -193,7 +194,13 @@ class Measurement:
                 saved[storage] = x.untyped_storage().nbytes(), len(self._spans)
             return hooks[0](x)
 
-        with saved_tensors_hooks(pack, hooks[1]):
+        with contextlib.ExitStack() as stack:
+            # Without the marks of the checkpoint's hook, a selective checkpoint refuses this one.
+            for name, mark in getattr(hooks[0], "__dict__", {}).items():
+                if not hasattr(pack, name):
+                    setattr(pack, name, mark)
+                    stack.callback(delattr, pack, name)
+            stack.enter_context(saved_tensors_hooks(pack, hooks[1]))
             yield saved
         self.end_span()
 

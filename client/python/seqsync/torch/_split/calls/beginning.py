@@ -344,7 +344,7 @@ def _ranks_of_calls(
         return planner.plan([Cost()] * len(costs), [all(fits_whole)] * len(costs))
     least = max(x.least_ranks for x in summaries)
     ranks = planner.plan(costs, fits_whole, least if least < largest else 0)
-    if max(ranks) == 1:
+    if max(ranks) == 1 or min(ranks) == largest:
         return ranks
     if module not in model.changing:  # Its first turns may show an obstacle, so all get one.
         return planner.plan(costs, [False] * len(costs))
