@@ -34,6 +34,8 @@ IMPOSSIBLE += [
     {("mode", mode), ("model", "encoder"), ("wrapper", "zero3"), ("compiler", "aot_eager")}
     for mode in ("variable", "auto")
 ]
+# This ends with an error that docs/reference/turns.md lists.
+IMPOSSIBLE += [{("mode", "auto"), ("wrapper", "zero3"), ("checkpoints", "selective")}]
 
 
 @dataclasses.dataclass(frozen=True)

@@ -25,7 +25,7 @@ SEEDS = [
 ]  # fmt: skip
 # These cover every value under SEQSYNC_SPLIT, and have lines there too.
 SEEDS_WITH_VARIABLE = [1016, 1045, 1084, 1106, 1218, 1320, 1455, 1584, 1905, 1958]
-SEEDS_WITH_AUTO = [2001, 2003, 2090, 2241]
+SEEDS_WITH_AUTO = [2001, 2024, 2048, 2427]
 
 
 def cases(seeds, table):
