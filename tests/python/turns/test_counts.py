@@ -1,7 +1,6 @@
 """Bounds what a step costs the host: Python calls, walks of the model, exchanges and waits.
 
-Only the frames of seqsync count, so that the bounds hold for every version of PyTorch. The
-waits are an exception: PyTorch 2.4 has one more in some steps.
+Only the frames of seqsync count, so that the bounds hold for every version of PyTorch.
 """
 
 import os

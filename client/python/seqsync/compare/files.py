@@ -68,6 +68,6 @@ def shown(path: Path) -> str:
     return str(path.relative_to(Path.cwd()) if Path.cwd() in path.parents else path)
 
 
-def first_of(paths: Sequence[Path]) -> str:
+def listed(paths: Sequence[Path]) -> str:
     others = len(set(paths)) - 1
     return shown(paths[0]) + (f" and {others} more" if others else "")

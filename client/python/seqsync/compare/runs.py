@@ -52,6 +52,7 @@ class CommandRun:
     tensors: dict[Update, TensorsOfUpdate] = field(default_factory=dict)
     has_probe: bool = False  # a Python with seqsync has imported PyTorch
     has_dropout: bool = True  # or else the probe has turned it off
+    written: list[Path] = field(default_factory=list)  # and left
     read: list[Path] = field(default_factory=list)  # of the files that earlier runs have written
     found: list[Path] = field(default_factory=list)  # those files, which were there at its start
     refusal: Refusal | None = None
@@ -100,7 +101,7 @@ class Runner:
         run.has_dropout = has_dropout
         run.read = read
         run.found = found
-        written = self._written_files(guard, started)
+        written = run.written = self._written_files(guard, started)
         self._written += written
         writer = name if self.sees_all_writes else f"{name} or another process"
         self._list(f"The {writer} has written", written)
@@ -123,12 +124,12 @@ class Runner:
     def summarize_files(self) -> None:
         say = self.progress.say
         if left := self.left_files():
-            folders = files.first_of([path.parent for path in left])
+            folders = files.listed([path.parent for path in left])
             say(f"the runs have left {len(left)} new or changed file(s) in the folder {folders}")
         if self._restored:
-            say(f"the runs replaced or removed {files.first_of(self._restored)}; all are back now")
+            say(f"the runs replaced or removed {files.listed(self._restored)}; all are back now")
         if self._changed:
-            say(f"the runs have changed {files.first_of(self._changed)}; the old contents are kept")
+            say(f"the runs have changed {files.listed(self._changed)}; the old contents are kept")
 
     def left_files(self) -> list[Path]:
         """Returns the files that the runs so far have written, and that still exist."""
@@ -177,7 +178,7 @@ class Runner:
             ending = self._follow(name, process, folder, guard, saves)
             stopped = [x.pid for x in records.read_all(folder).values() if x.has_stopped]
             if still_open := saves.wait(stopped, self.timeout):
-                self.progress.say(f"{name}: is ended with {files.first_of(still_open)} still open")
+                self.progress.say(f"{name}: is ended with {files.listed(still_open)} still open")
                 self._list(f"The {name} was ended with these files open", still_open)
             return Ending.REFUSED if guard.refusals else ending
         finally:

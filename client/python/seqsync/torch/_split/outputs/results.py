@@ -78,10 +78,7 @@ class Results:
         self.tensors: list[Tensor] = []
         self.large = Deliveries(group, owner)  # for which `tensors` has this rank's shards
         names = _names_of(value, common)
-        returned = set(map(id, tensors_of([value]).values()))
-        self.has_large_attributes = any(
-            _is_large(x) for x in packed.tensors if id(x) not in returned
-        )
+        self.has_large_attributes = _has_large_beside(value, packed.tensors)
         with agreed():
             parts = _with_parts_of_logits(packed.tensors)
             sources = [operands[0] if operands else _source_of(x) for x, _, operands in parts]
@@ -175,6 +172,11 @@ class Results:
     def _unsent(self) -> list[Tensor]:
         """Returns the plain tensors that the owner gets straight from its first pass."""
         return list(filter(is_dense, tensors_of([self._other_edits]).values()))
+
+
+def _has_large_beside(value: object, tensors: Sequence[Tensor]) -> bool:
+    returned = set(map(id, tensors_of([value]).values()))
+    return any(_is_large(x) for x in tensors if id(x) not in returned)
 
 
 def _with_stand_ins(
