@@ -22,7 +22,7 @@ from seqsync.torch._split.backward import sum_queue
 from turns.support import launch as launch
 from turns.support import set_variable
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.oldest]
 
 PACKAGE = os.path.dirname(seqsync.__file__)
 POLLING_THREADS = "seqsync-", "seqsync offers"
@@ -107,7 +107,6 @@ def check_counts(wrapper, device):
     return job, model
 
 
-@pytest.mark.oldest
 def test_ddp_on_cpus(launch):
     def main():
         job, model = check_counts("DDP", "cpu")
@@ -144,7 +143,6 @@ def test_fsdp_and_waits_on_gpus(gpus, tmp_path):
     gpus(check_on_gpus, tmp_path)
 
 
-@pytest.mark.oldest
 def test_a_walk_has_the_order_of_pytorch():
     model = Model()
     model.blocks[0].append(model.blocks[1])

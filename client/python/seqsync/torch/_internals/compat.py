@@ -515,7 +515,7 @@ def gradient_hook_tables(parameter: Tensor, with_node: bool) -> list[dict[int, A
 
 def node_of(leaf: Tensor) -> Any:
     """The node that accumulates the gradient of `leaf`."""
-    if type(leaf) is nn.Parameter and (view := leaf.view_as(leaf).grad_fn):  # the short way
+    if type(leaf) is nn.Parameter and (view := leaf.view_as(leaf).grad_fn):  # It is faster.
         return view.next_functions[0][0]
     with torch.enable_grad():
         return torch.autograd.graph.get_gradient_edge(leaf).node
