@@ -141,9 +141,7 @@ def _compare(runner: Runner, split: str, has_dropout: bool = True) -> _Outcome:
     if outcome.verdict.needs_second_run:
         outcome = _with_second_run(runner, *runs)
     if outcome.verdict.has_other_masks and has_dropout:
-        runner.progress.say(
-            "the split run has other dropout masks, so both are repeated without dropout"
-        )
+        runner.say("the split run has other dropout masks, so both are repeated without dropout")
         repeated = _compare(runner, split, has_dropout=False)
         if all(run.ending is not Ending.FAILED for run in repeated.judged):
             return repeated._replace(runs=outcome.runs)
@@ -169,7 +167,7 @@ def _obstacle_of_ranks(plain: CommandRun, split: str) -> RunVerdict | None:
 
 
 def _with_second_run(runner: Runner, plain: CommandRun, split: CommandRun) -> _Outcome:
-    runner.progress.say("the runs differ, so a second plain run shows the command's own variation")
+    runner.say("the runs differ, so a second plain run shows the command's own variation")
     second = _run(runner, "second plain run", None, plain.has_dropout)
     runs = [plain, split, second]
     outcome = _Outcome(verdict.judge(*runs), runs, runs)
@@ -180,9 +178,7 @@ def _with_second_run(runner: Runner, plain: CommandRun, split: CommandRun) -> _O
     later = verdict.judge(*judged)
     is_undecided = outcome.verdict.kind is VerdictKind.UNDECIDED
     if is_undecided and later.needs_second_run and second.read and verdict.begin_alike(*judged):
-        runner.progress.say(
-            "the first run may have filled a cache, so a third plain run takes its place"
-        )
+        runner.say("the first run may have filled a cache, so a third plain run takes its place")
         judged.append(_run(runner, "third plain run", None, plain.has_dropout))
         later = verdict.judge(*judged)
     elif later.kind is not VerdictKind.SAME and not (is_undecided and later.has_other_masks):
@@ -214,7 +210,13 @@ def _main(options: argparse.Namespace) -> int:
     progress = ProgressLines()
     progress.say(f"runs the command at least twice; its output goes to {folder}")
     runner = Runner(
-        options.command, options.steps, options.timeout, folder, progress, options.overwrite
+        options.command,
+        options.steps,
+        options.timeout,
+        folder,
+        progress.say,
+        options.overwrite,
+        status=progress.status,
     )
     keeps_output = False
     try:

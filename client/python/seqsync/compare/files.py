@@ -68,6 +68,10 @@ def shown(path: Path) -> str:
     return str(path.relative_to(Path.cwd()) if Path.cwd() in path.parents else path)
 
 
-def listed(paths: Sequence[Path]) -> str:
-    others = len(set(paths)) - 1
-    return shown(paths[0]) + (f" and {others} more" if others else "")
+def listed(paths: Sequence[Path], most: int = 5) -> str:
+    more = f" and {len(paths) - most} more" if len(paths) > most else ""
+    return ", ".join(map(shown, paths[:most])) + more
+
+
+def first_of(paths: Sequence[Path]) -> str:
+    return listed(list(dict.fromkeys(paths)), most=1)

@@ -42,7 +42,7 @@ def text(
     reason = f"{verdict.kind.name}: {_reason(verdict, runs, judged)}."
     parts.append(_wrapped(reason))
     if verdict.files:
-        parts[-1].append(f"  {files.listed(verdict.files)}")
+        parts[-1].append(f"  {files.first_of(verdict.files)}")
     if models := measures.auto_choices(_measured(runs, judged)[-1]):
         sentences = [
             "The peak and the time are those of forced turns",

@@ -8,7 +8,7 @@ import os
 import re
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -18,7 +18,6 @@ from seqsync.compare._guard import reads
 from seqsync.compare._guard.copies import Copies
 from seqsync.compare._guard.guard import Created, Guard, Refusal
 from seqsync.compare._guard.saves import SaveWatch, written_mebibytes
-from seqsync.compare._progress import ProgressLines
 from seqsync.compare.records import ProbeRequest, RankRecord, TensorsOfUpdate, Update
 
 FILE_LIST = "files.txt"  # in the folder of the runs
@@ -73,16 +72,17 @@ class Runner:
     steps: int
     timeout: float  # seconds without a new step
     folder: Path
-    progress: ProgressLines
+    say: Callable[[str], None]
     overwritable: Sequence[Path] = ()  # the root folder turns the guard off
     holds_files: bool = False  # `folder` has the only copy of some file of the user's
+    status: Callable[[str], None] | None = field(default=None, kw_only=True)  # for passing lines
     _lacks_seccomp: bool = False
     _created: Created = field(default_factory=Created)
     _written: list[Path] = field(default_factory=list)
     _restored: list[Path] = field(default_factory=list)
     _changed: list[Path] = field(default_factory=list)  # and not restored
 
-    def run(self, name: str, split: str | None, has_dropout: bool = True) -> CommandRun:
+    def run(self, name: str, split: int | str | None, has_dropout: bool = True) -> CommandRun:
         """Runs the command with SEQSYNC_SPLIT set to `split`, or without seqsync's variables."""
         folder = self.folder / name.replace(" ", "-")
         folder.mkdir()
@@ -90,7 +90,7 @@ class Runner:
         guard = Guard(folder, self._created, self.overwritable)
         kills_before = _kills_for_memory()
         started = time.time()
-        self.progress.status(f"{name}: starting")
+        self._show_status(f"{name}: starting")
         found = self.left_files()
         with reads.watching(found) as read:
             ending = self._run_to_end(name, folder, _environment(request, split), guard)
@@ -113,8 +113,11 @@ class Runner:
             run.ending = Ending.OUT_OF_MEMORY
         ended = "" if run.is_complete else f"{run.ending.value} after "
         seconds = time.time() - started
-        self.progress.say(f"{name}: {ended}{run.steps} of {self.steps} steps in {seconds:.0f} s")
+        self.say(f"{name}: {ended}{run.steps} of {self.steps} steps in {seconds:.0f} s")
         return run
+
+    def _show_status(self, text: str) -> None:
+        (self.status or self.say)(text)
 
     def _list(self, heading: str, paths: Sequence[Path]) -> None:
         if paths:
@@ -122,14 +125,14 @@ class Runner:
                 print(f"{heading}:", *map(files.shown, paths), sep="\n  ", file=file)
 
     def summarize_files(self) -> None:
-        say = self.progress.say
+        say = self.say
         if left := self.left_files():
-            folders = files.listed([path.parent for path in left])
+            folders = files.first_of([path.parent for path in left])
             say(f"the runs have left {len(left)} new or changed file(s) in the folder {folders}")
         if self._restored:
-            say(f"the runs replaced or removed {files.listed(self._restored)}; all are back now")
+            say(f"the runs replaced or removed {files.first_of(self._restored)}; all are back now")
         if self._changed:
-            say(f"the runs have changed {files.listed(self._changed)}; the old contents are kept")
+            say(f"the runs have changed {files.first_of(self._changed)}; the old contents are kept")
 
     def left_files(self) -> list[Path]:
         """Returns the files that the runs so far have written, and that still exist."""
@@ -160,7 +163,7 @@ class Runner:
             process = guard.start(launch) if self.is_guarded else launch({})
         if guard.seccomp_error and not self._lacks_seccomp:
             self._lacks_seccomp = True
-            self.progress.say(
+            self.say(
                 "this system lacks the seccomp notifications of Linux 5.5 "
                 f"({guard.seccomp_error.strerror}). Your files are protected from Python code, "
                 "torch.save and safetensors, but not from other native code or programs such as rm"
@@ -178,7 +181,7 @@ class Runner:
             ending = self._follow(name, process, folder, guard, saves)
             stopped = [x.pid for x in records.read_all(folder).values() if x.has_stopped]
             if still_open := saves.wait(stopped, self.timeout):
-                self.progress.say(f"{name}: is ended with {files.listed(still_open)} still open")
+                self.say(f"{name}: is ended with {files.first_of(still_open)} still open")
                 self._list(f"The {name} was ended with these files open", still_open)
             return Ending.REFUSED if guard.refusals else ending
         finally:
@@ -226,12 +229,12 @@ class Runner:
             ranks = records.read_all(folder)
             now = time.monotonic()
             for number in range(shown + 1, _steps_of(ranks) + 1):
-                self.progress.status(
+                self._show_status(
                     f"{name}: step {number} of {self.steps} after {now - started:.0f} s"
                 )
                 shown, last_step = number, now
             if now > max(last_step, last_notice) + _NOTICE_SECONDS:
-                self.progress.status(
+                self._show_status(
                     f"{name}: {_waiting_text(folder, shown)} after {now - started:.0f} s"
                 )
                 last_notice = now
@@ -275,13 +278,13 @@ def _steps_of(ranks: dict[int, RankRecord]) -> int:
     return max((len(record.steps) for record in ranks.values()), default=0)
 
 
-def _environment(request: ProbeRequest, split: str | None) -> dict[str, str]:
+def _environment(request: ProbeRequest, split: int | str | None) -> dict[str, str]:
     environment = {"PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1", **os.environ}
     environment[records.REQUEST_VARIABLE] = request.encoded()
     for name in "SEQSYNC_SPLIT", "SEQSYNC_CP_SIZE", "SEQSYNC_VERIFY":
         environment.pop(name, None)
     if split:
-        environment["SEQSYNC_SPLIT"] = split
+        environment["SEQSYNC_SPLIT"] = str(split)
     else:
         for name in _option_variables.values():
             environment.pop(name, None)
