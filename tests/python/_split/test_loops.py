@@ -9,6 +9,8 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from gpu.support import fully_shard
+from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.utils.data import DataLoader
 from torch.utils.weak import WeakIdKeyDictionary
@@ -57,6 +59,24 @@ def test_the_usual_loops(launch):
 )
 def test_ddp(launch, functions):
     launch(compare, 2, cases("DDP", *functions))
+
+
+def modules_that_share_a_group(job):
+    """accelerate shards the embedding, the last norm and the head of a language model like this."""
+
+    def make():
+        net = Net()
+        net.last = nn.Sequential(nn.LayerNorm(WIDTH), net.last)
+        fully_shard(list(net.last), mesh=dist.device_mesh.init_device_mesh("cpu", (2,)))
+        return net
+
+    model = job.wrap(make)
+    job.train(model, lambda x, _: error(model(x), x))
+
+
+@needs_fsdp
+def test_modules_that_share_a_group_of_fsdp(launch):
+    launch(compare, 2, cases("FSDP2", modules_that_share_a_group))
 
 
 @thorough

@@ -727,8 +727,19 @@ def _fsdp_groups(root: nn.Module) -> Iterator[tuple[nn.Module, Any]]:
 
 
 def fsdp_groups(root: nn.Module) -> list[Any]:
-    """The objects that gather and reduce the parameters of the FSDP2 modules in `root`."""
-    return [group for _, group in _fsdp_groups(root)]
+    """The objects that gather and reduce the parameters of the FSDP2 modules in `root`.
+
+    Each comes once, also if several modules share it, as after `fully_shard([norm, head])`.
+    """
+    return list(dict.fromkeys(group for _, group in _fsdp_groups(root)))
+
+
+def is_fsdp_hook_on_output(hook: object) -> bool:
+    """Returns whether FSDP1 or FSDP2 begins its backward pass with `hook`. It reads no gradient."""
+    runtime = sys.modules.get("torch.distributed.fsdp._runtime_utils")
+    if getattr(hook, "func", hook) is getattr(runtime, "_pre_backward_hook", None):
+        return True
+    return type(getattr(hook, "__self__", None)).__name__ == "FSDPState"
 
 
 FSDP_SCATTER = "_reduce_scatter_comm"  # the attribute that `set_custom_reduce_scatter` sets

@@ -47,12 +47,6 @@ def module_of(unit: Unit) -> nn.Module:
     return module
 
 
-def is_hook_on_output(hook: object) -> bool:
-    """Returns whether `hook` is the one with which a unit begins its backward pass."""
-    runtime = sys.modules.get("torch.distributed.fsdp._runtime_utils")
-    return getattr(hook, "func", hook) is getattr(runtime, "_pre_backward_hook", None)
-
-
 def plain_name(name: str) -> str:
     """Returns the name that a module or a weight would have without the wrappers."""
     return name.replace("_fsdp_wrapped_module.", "")

@@ -50,7 +50,7 @@ def watching_plain_tensors() -> TemporaryPatch:
 @compat.uncompiled
 def register_hook(x: Tensor, hook: Callable[[Tensor], Tensor | None]) -> object:
     if log := operand_log.active.log:
-        log.has_tensor_hooks = True
+        log.has_tensor_hooks |= not compat.is_fsdp_hook_on_output(hook)
     foreign.before_hook(x)
     return group.register_hook(x, hook)
 

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 
 from seqsync.torch._core.structure import map_tensors, tensors_of
-from seqsync.torch._internals import compat, fsdp1
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.kernels.row_losses import UncomputedLogits
 from seqsync.torch._sharded.logits import head_chunks
 from seqsync.torch._sharded.logits.formula import Formula, side_by_side
@@ -211,7 +211,8 @@ def _run_method(
         return x.become(computed(rest[0]).detach())
     if name in _CHANGE_HISTORY:
         x.stored(name.rstrip("="))
-    if name == "register_hook" and _is_of_fsdp(*rest, **kwargs):
+    # An operand of the head also shows FSDP that the backward pass begins.
+    if name == "register_hook" and compat.is_fsdp_hook_on_output(*rest, **kwargs):
         handles = []
         for head in heads_of([x.term]):
             operands = [each.original for each in head.operands if each.original is not None]
@@ -221,16 +222,6 @@ def _run_method(
     if name == "retain_grad" or (name == "register_hook" and not _is_of_fabric(*rest, **kwargs)):
         x.observe(name)
     return NotImplemented
-
-
-def _is_of_fsdp(hook: object) -> bool:
-    """Returns whether `hook` is that of FSDP1 or FSDP2.
-
-    It only waits for the backward pass to begin, which an operand of the head shows too.
-    """
-    if fsdp1.is_hook_on_output(hook):
-        return True
-    return type(getattr(hook, "__self__", None)).__name__ == "FSDPState"
 
 
 def _is_of_fabric(hook: object) -> bool:
