@@ -20,4 +20,4 @@ def head_of(x: Tensor) -> Head | None:
     if x.logits_trace and x.logits_trace.is_needed:  # the model waits for their gradient
         return None
     head: Head | None = filled(x).head
-    return head
+    return head.laid_out_like(x) if head else None

@@ -216,6 +216,8 @@ def _split_classes(x: Sharded, shape: Sequence[int]) -> Any:
     hidden, weights, formula, _ = head_of(x)
     if formula.parts or shape[:-2] != x.shape[:-1] or shape[-1] < _FEWEST_CODES:
         return NotImplemented
+    if any(map(head.mixes_classes, formula.steps)):
+        return NotImplemented
     by_codebook = zip(*(weight.split(shape[-1]) for weight in weights), strict=True)
     stacked = Formula(parts=(formula,) * shape[-2], axis=x.ndim - 1)
     return _result([x], hidden.unsqueeze(-2), [y for own in by_codebook for y in own], stacked)

@@ -28,7 +28,7 @@ def linear(hidden: Tensor, *weights: Tensor) -> Tensor:
 
 
 class Formula(NamedTuple):
-    """Describes a linear layer or a combination of `parts`, followed by the pointwise `steps`."""
+    """Describes a linear layer or a combination of `parts`, followed by `steps` on each row."""
 
     steps: tuple[Transform, ...] = ()
     # A linear layer

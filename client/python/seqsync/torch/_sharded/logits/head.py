@@ -5,9 +5,9 @@
     loss = F.cross_entropy(logits, labels)  # `reduce` computes a chunk of rows at a time
 
 Deferred logits are a `Sharded` with a `Head`, which says how to compute them. Scaling,
-soft-capping, conversions and a selection of tokens give deferred logits again. Cross-entropy and
-`argmax` run on chunks (see `head_chunks.py`). Any other operator reads `local`, which computes
-this rank's shard. That needs no communication.
+soft-capping, conversions, `log_softmax`, and selecting or transposing tokens give deferred logits
+again. Cross-entropy, CTC and `argmax` run on chunks (see `head_chunks.py`). Any other operator
+reads `local`, which computes this rank's shard. That needs no communication.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ _AUTOCAST_TYPES = {torch.float32, torch.bfloat16, torch.float16}
 _POINTWISE = """float double half bfloat16 to mul __mul__ __rmul__ div __truediv__ true_divide tanh
     contiguous""".split()
 _RESHAPES = "view reshape flatten unflatten squeeze unsqueeze".split()
+_TRANSPOSITIONS = "transpose swapaxes swapdims permute movedim moveaxis".split()
 
 
 class Head(NamedTuple):
@@ -116,10 +117,19 @@ class Head(NamedTuple):
             use = _on_shards(lambda y: y, self.hidden, hidden)
             return deferred_logits(self._replace(hidden=hidden), use)
 
+    def laid_out_like(self, x: Tensor) -> Head:
+        """Returns a head whose whole logits have their axes in memory in the same order as `x`."""
+        if geometry.compact(x.shape, x.stride()) is None:
+            return self
+        axes = list(range(x.ndim))
+        order = sorted(axes, key=x.stride, reverse=True)
+        formula = self.formula.then(lambda y: y.permute(order).contiguous().movedim(axes, order))
+        return self._replace(formula=formula)
+
     def filled(self) -> Sharded | None:
         """Returns these logits with zeros for skipped padding, or None if a step changes zeros."""
         hidden, weights, formula, _ = self
-        if formula.of_zeros(self.tensors(), 1).any():
+        if formula.of_zeros(self.tensors(), 2).any():  # the `log_softmax` of one class is 0
             return None
         if any(layer.has_bias for part in formula.parts for layer in part.layers()):
             return None
@@ -281,6 +291,10 @@ def apply(op: Op, x: Sharded) -> Any:
         head = head_of(head.detached())
     if op.name in _POINTWISE and len(op.tensors()) == 1:
         return _append_step(op, x, head)
+    if op.name == "log_softmax" and op.get(1, "dim") in (-1, x.ndim - 1):
+        dtype = op.run(x.template.new_empty([0] * x.ndim)).dtype  # autocast has a say
+        step = _Step(torch.log_softmax, (-1, dtype), {})
+        return _result(op, x, head._replace(formula=head.formula.then(step)))
     hidden = _rearranged_rows(op, x, head.hidden) if has_chunks(x) else None
     if hidden is None:
         return NotImplemented
@@ -300,13 +314,16 @@ def _append_step(op: Op, x: Sharded, head: Head) -> object:
 
 
 def _rearranged_rows(op: Op, x: Sharded, hidden: Sharded) -> Any:
-    """Applies a reshape or an index to `hidden` in place of the logits `x`.
+    """Applies a reshape, a transposition or an index to `hidden` in place of the logits `x`.
 
     Returns None for other operators, and for one that touches the axis of the classes.
     """
     if op.name == "__getitem__":
         index = op.args[1]
         return hidden[index] if _keeps_classes(x, index) else None
+    if op.name in _TRANSPOSITIONS:
+        probe = torch.empty([1] * (x.ndim - 1) + [0], device="meta")
+        return op.run(hidden) if op.run(probe).shape == probe.shape else None
     shape = shape_after_reshape(op)
     if shape is None or shape[-1:] != x.shape[-1:]:
         return None
@@ -338,6 +355,11 @@ class _Step:
 
     def __call__(self, first: Tensor) -> Tensor:
         return self.func(first, *self.rest, **self.kwargs)
+
+
+def mixes_classes(step: Transform) -> bool:
+    """Returns whether this step of a formula needs all classes of a row."""
+    return isinstance(step, _Step) and step.func is torch.log_softmax
 
 
 def _as_function(op: Op) -> Transform:

@@ -15,11 +15,12 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch._internals.compat import all_options, in_checkpoint
-from seqsync.torch._sharded.logits import head
-from seqsync.torch._sharded.operators import Op, query, rule
+from seqsync.torch._sharded.logits import ctc, head
+from seqsync.torch._sharded.logits.formula import Transform
+from seqsync.torch._sharded.operators import Op, each_tensor, query, rule
 from seqsync.torch._sharded.rules.labels import run_on_shards
 from seqsync.torch._sharded.rules.reductions import total
-from seqsync.torch._sharded.tensor import Sharded, SplitTensor, full_tensor, is_split
+from seqsync.torch._sharded.tensor import Sharded, SplitTensor, full_tensor, is_split, to_local
 from seqsync.torch._transport.memory import upload
 
 
@@ -75,6 +76,23 @@ def elementwise(op: Op) -> object:
         return terms.mean()
     divisor = len(terms) if reduction == "batchmean" else 1
     return terms.sum() / divisor
+
+
+@rule("ctc_loss", "own")
+def ctc_loss(op: Op) -> object:
+    """Gathers only the classes that each sample needs. Every rank then computes the whole loss."""
+    x = op.args[0]
+    if not is_split(x) or x.ndim - 1 in x.axes:
+        return NotImplemented
+
+    def map_rows(function: Transform, samples: Tensor) -> Any:
+        if head.has_chunks(x):
+            return full_tensor(head.reduce(x, function, samples))
+        local = function(x.local, to_local(samples, x.axes, x.placement))
+        return full_tensor(head.with_local(x, local))
+
+    rest, options = each_tensor((op.args[1:], op.kwargs), full_tensor)
+    return ctc.loss(map_rows, op.func, x, *rest, **options)
 
 
 @rule("cross_entropy nll_loss")

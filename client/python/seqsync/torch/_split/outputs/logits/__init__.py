@@ -67,14 +67,14 @@ def parts_of(x: Tensor) -> tuple[Formula, list[Tensor]] | None:
 def _parts_of_term(
     term: Term, passes_gradient: bool, seen: set[Term]
 ) -> tuple[Formula, list[Tensor]] | None:
-    """Turns a pointwise function of linear layers into a formula, if it reads each only once."""
+    """Turns a row-wise function of linear layers into a formula, if it reads each only once."""
     if term in seen or term.needs_whole_gradient() or term.passes_gradient != passes_gradient:
         return None
     seen.add(term)
     if isinstance(term, Linear):
         operands = [x.read() if x.original is None else x.original for x in term.operands]
         return Formula(has_bias=len(operands) > 2), operands
-    if not (isinstance(term, RowWise) and term.is_pointwise):
+    if not (isinstance(term, RowWise) and term.is_step):
         return None
     found = [parts for x in term.parents if (parts := _parts_of_term(x, passes_gradient, seen))]
     if len(found) < len(term.parents):

@@ -19,6 +19,7 @@ from torch.nn import functional as F
 
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.kernels import row_losses
+from seqsync.torch._sharded.logits import ctc
 from seqsync.torch._split.outputs.logits.rules import fits, may_defer, term_of
 from seqsync.torch._split.outputs.logits.tensor import TermTensor, is_deferred, reduce
 from seqsync.torch._split.outputs.logits.terms import row_shape
@@ -242,6 +243,16 @@ def _kl_div(
     return losses.sum() / (len(x) if reduction == "batchmean" else 1)
 
 
+def _ctc_loss(function: Function, x: TermTensor, *rest: Any, **options: Any) -> Any:
+    if x.term.axis != x.ndim - 1:
+        return NotImplemented
+
+    def map_rows(merge: Function, samples: Tensor) -> Tensor:
+        return reduce(lambda rows, own: [merge(rows, own[:, 0])], x, samples[..., None])[0]
+
+    return ctc.loss(map_rows, function, x, *rest, **options)
+
+
 def _both_forms(names: str, rule: Function) -> dict[Function, Function]:
     return {getattr(owner, name): rule for name in names.split() for owner in (torch, Tensor)}
 
@@ -256,4 +267,6 @@ _RULES: dict[Function, Function] = {
     F.cross_entropy: _class_loss,
     F.nll_loss: _class_loss,
     F.kl_div: _kl_div,
+    F.ctc_loss: _ctc_loss,
+    torch.ctc_loss: _ctc_loss,
 }

@@ -79,7 +79,7 @@ def _write(name: str, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]
     dtype = x.dtype
     if result is NotImplemented or not torch.can_cast(result.dtype, dtype):
         return NotImplemented
-    x.overwrite(RowWise(lambda rows: rows.to(dtype), [result.term], x.term.axis, is_pointwise=True))
+    x.overwrite(RowWise(lambda rows: rows.to(dtype), [result.term], x.term.axis, is_step=True))
     return x
 
 
@@ -133,7 +133,9 @@ def _by_axis(
     if name in _SOFTMAXES and is_over_classes:
         (half_to_float,) = args[2:]
         dtype = torch.float32 if half_to_float else x.dtype
-        term = RowWise(lambda rows: operator(rows, 1, half_to_float), [x.term], x.term.axis)
+        term = RowWise(
+            lambda y: operator(y, -1, half_to_float), [x.term], x.term.axis, is_step=True
+        )
         return x.of(term, x.geometry.new_empty(x.shape, dtype=dtype), x.device)
     if is_over_classes:
         bounds = args[2:]
@@ -232,7 +234,7 @@ def _pointwise(operator: Any, x: TermTensor, args: Sequence[Any], kwargs: dict[s
 
     is_saved = operator is torch.ops.aten.mul.Tensor and x.requires_grad and torch.is_grad_enabled()
     parents = [term_of(args[i], x, is_saved) for i in positions]
-    return x.of(RowWise(on_rows, parents, x.term.axis, is_pointwise=True), geometry, x.device)
+    return x.of(RowWise(on_rows, parents, x.term.axis, is_step=True), geometry, x.device)
 
 
 def _geometry(x: Tensor) -> Tensor:

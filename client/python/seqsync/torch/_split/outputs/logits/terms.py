@@ -141,11 +141,11 @@ class RowWise(Term):
         function: Callable[..., Tensor],
         parents: Sequence[Term],
         axis: int,
-        is_pointwise: bool = False,
+        is_step: bool = False,
     ) -> None:
         super().__init__(axis, parents)
         self.on_rows = function
-        self.is_pointwise = is_pointwise
+        self.is_step = is_step  # it keeps any shape with the classes last, as a `Formula` needs
 
     def rows(self, index: Tensor, block: RowBlock) -> Tensor:
         return self.on_rows(*(block.rows(parent, index) for parent in self.parents))
