@@ -58,6 +58,8 @@ FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
 # Private names of other libraries than PyTorch, and of the standard library.
 FOREIGN = {
+    "_packages": "_current_frames _getframe",
+    "errors": "_getframe _showwarnmsg_impl",
     "torch._split.short.limits": "_attn_implementation",
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
     "_global_forward_pre_hooks _root_pre_forward _C _dynamo _set_lru_cache "

@@ -91,8 +91,7 @@ def warn_if_set(reason: str) -> None:
     found = values()
     settings = [f"{name}={found[name]}" for name in (KEEP_ATTENTION, TILE_TOKENS) if found[name]]
     if settings:
-        text = f"{' and '.join(settings)} had no effect: {reason}"
-        warn(text)  # Python also prints this line
+        warn(f"{' and '.join(settings)} had no effect: {reason}")
 
 
 def warn_if_overruled() -> None:

@@ -11,6 +11,8 @@ import os
 import site
 import sys
 import sysconfig
+import threading
+import traceback
 
 _TABLE = """
 package             frames  collectives  hooks  functions  objects  globals  zero  outputs  callers
@@ -82,6 +84,28 @@ def is_installed(file: str) -> bool:
     The source of an editable installation does not, and so counts as a part of the script.
     """
     return os.path.normpath(file).startswith(_installation_folders(tuple(sys.path)))
+
+
+def script_place() -> tuple[str, int] | None:
+    """Returns the innermost file and line of the user's own code, for a message.
+
+    A thread of seqsync or of autograd may have none, while the main thread waits for it.
+    """
+    main = sys._current_frames().get(threading.main_thread().ident or 0)
+    for innermost in sys._getframe(), main:
+        for frame, line in traceback.walk_stack(innermost):
+            file = frame.f_code.co_filename
+            package = package_of(str(frame.f_globals.get("__name__")))
+            is_known = package in SKIPPED_FRAMES or package in sys.stdlib_module_names
+            if not (is_known or file.startswith("<") or is_installed(file)):
+                return file, line
+    return None
+
+
+def with_script_line(line: str) -> str:
+    """Adds the user's own line to a running `line` of a library, which the user cannot change."""
+    place = script_place() if is_installed(line) else None
+    return f"{line} (called from {place[0]}:{place[1]})" if place else line
 
 
 @functools.lru_cache(maxsize=1)

@@ -17,7 +17,7 @@ from typing import Any
 from seqsync import _option_variables, _patches
 from seqsync._patching import TemporaryPatch, after_import
 from seqsync._process_tree import RANK_VARIABLES, Flag, ProcessTree
-from seqsync.errors import Error, warn
+from seqsync.errors import Error, print_warnings_only_if, warn
 
 _SPLIT = "SEQSYNC_SPLIT"
 _CP_SIZE = "SEQSYNC_CP_SIZE"
@@ -86,10 +86,12 @@ def _in_groups(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Cal
 
 def _in_turns(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Callable[[Any], Any]:
     """Likewise under SEQSYNC_SPLIT, which also watches the frameworks for other scripts."""
-    from seqsync.integrations.split.session import SplitRun
+    from seqsync.integrations.split.session import SplitRun, should_print
     from seqsync.integrations.split.wrappers import Wrappers
 
     session = SplitRun(value, on_use)
+    if session.may_split:
+        print_warnings_only_if(should_print)
 
     def after_step(optimizer: Any) -> None:
         tree.set(Flag.USED)  # or else the session says why not

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import functools
 import re
+import sys
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
+from typing import Any
+
+from seqsync import _packages
 
 # Scripts, accelerate and Lightning skip or shrink a batch after a RuntimeError with such a phrase.
 # They would swallow an error that quotes one, and the ranks would go on out of step. Where all
@@ -93,8 +97,11 @@ class SeqsyncWarning(UserWarning):
 class _Process:
     """The scope of a warning that comes once in each process."""
 
+    should_print: Callable[[str], bool] | None = None
+
 
 _KEYS_MAX = 256  # of one scope; beyond that, the oldest warning may come again
+_registry: dict[Any, Any] = {}  # in which Python remembers the warnings that it has shown
 _issued: weakref.WeakKeyDictionary[object, deque[Hashable]] = weakref.WeakKeyDictionary()
 
 
@@ -114,24 +121,45 @@ def warn(text: str, key: Hashable = None, scope: object = _Process) -> None:
             return
         _issued.setdefault(scope, deque(maxlen=_KEYS_MAX)).append(key)
 
-    is_ignored = None  # by the first filter that matches, which is the one that Python obeys
+    action = _action_for(text)
+    # A script that records warnings, or turns them into errors, gets them on every rank.
+    shown_by = getattr(getattr(warnings, "_showwarnmsg_impl", None), "__self__", None)
+    is_printed = action not in ("error", "ignore") and not isinstance(shown_by, list)
+    if is_printed and _Process.should_print and not _Process.should_print(text):
+        return
+    if action is None:
+        _show_once(text)
+    else:
+        module = sys._getframe(1).f_globals["__name__"]
+        warnings.warn_explicit(text, SeqsyncWarning, *_place_of(text), module, _registry)
+
+
+def _action_for(text: str) -> str | None:
+    """Returns the action of the filters, or None if they ignore a warning without naming it."""
+    first = None  # which is the one that Python obeys
     for action, message, category, module, _ in warnings.filters:
         names_module = "seqsync" in str(getattr(module, "pattern", module))
         if not issubclass(SeqsyncWarning, category) or (module and not names_module):
             continue
         if message and not message.match(text):
             continue
-        if is_ignored is None:
-            is_ignored = action == "ignore"
+        first = first or action
         if action == "ignore" and (message or names_module or category is SeqsyncWarning):
-            is_ignored = False
-            break
-    if is_ignored:
-        _show_once(text)
-    else:
-        warnings.warn(text, SeqsyncWarning, stacklevel=2)
+            return first
+    return None if first == "ignore" else first or "default"
 
 
-@functools.lru_cache(maxsize=256)
+@functools.lru_cache(maxsize=_KEYS_MAX)
+def _place_of(_text: str) -> tuple[str, int]:
+    """A warning keeps its first line, since Python would repeat it for each further one."""
+    return _packages.script_place() or ("seqsync", 0)
+
+
+@functools.lru_cache(maxsize=_KEYS_MAX)
 def _show_once(text: str) -> None:
-    warnings.showwarning(SeqsyncWarning(text), SeqsyncWarning, "seqsync", 0)
+    warnings.showwarning(SeqsyncWarning(text), SeqsyncWarning, *_place_of(text))
+
+
+def print_warnings_only_if(should_print: Callable[[str], bool]) -> None:
+    """Lets the ranks of a job choose the one that prints a warning."""
+    _Process.should_print = should_print

@@ -552,7 +552,6 @@ def language_model(job):
     job.train(model, loss_of)
 
 
-@expecting(warning="do not come straight from linear layers")
 def lora_on_the_head(job):
     """The penalty computes its 16 MiB of logits, which then go to their owner alone."""
 

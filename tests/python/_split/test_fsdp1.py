@@ -395,7 +395,7 @@ WHOLE = cases(
 def test_what_runs_whole_says_why(launch):
     _, runs = launch(compare, 2, WHOLE)[0]
     for _, _, texts in runs:
-        assert sum(text.startswith("a call saves no memory") for text in texts) == 1, texts
+        assert sum("runs unsplit" in text for text in texts) == 1, texts
 
 
 def fail_in_a_whole_call():

@@ -96,13 +96,28 @@ def outside(job):
         allocate_too_much()
 
 
+def never_found(job):
+    class Hungry(nn.Module):
+        def forward(self, x):
+            allocate_too_much()
+
+    teacher = nn.Sequential(*Net().blocks).cuda()
+    job.wrap()(job.batch()).sum().backward()
+    y = teacher(job.batch())
+    y.register_hook(allocate_too_much)
+    with noting("backward pass", "has not recognized Sequential"):
+        y.sum().backward()
+    with noting("has not recognized Sequential", "nn.ModuleList"):
+        teacher.append(Hungry())(job.batch())
+
+
 def run(folder, script, wrapper):
     join(folder)
     set_variable(2)
     script(Job(wrapper, "cuda"))
 
 
-SCRIPTS = forward, fragmented, backward, short_forward, short_backward, outside
+SCRIPTS = forward, fragmented, backward, short_forward, short_backward, outside, never_found
 
 
 @pytest.mark.parametrize("script, wrapper", [*((x, "DDP") for x in SCRIPTS), (forward, "FSDP2")])

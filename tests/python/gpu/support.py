@@ -38,7 +38,11 @@ def warned():
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         yield (texts := [])
-    texts += [str(each.message) for each in caught if "seqsync" in each.filename]
+    texts += [str(each.message) for each in caught if _is_of_seqsync(each)]
+
+
+def _is_of_seqsync(warning):
+    return warning.category.__name__ == "SeqsyncWarning" or "seqsync" in warning.filename
 
 
 def with_small_buckets(function, *arguments):

@@ -7,6 +7,7 @@ import os
 import re
 import sys
 import weakref
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -21,8 +22,10 @@ _NO_MODEL = (
     "model itself, and not its forward method or its single layers. A model without such a stack, "
     "or an nn.Sequential, needs a wrapper such as DDP"
 )
+_FIGURE = re.compile(r"(?<=[ (])\d[\d.]*( [KMG]iB)?")
 
 _log = logging.getLogger("seqsync")
+_warnings: deque[str] = deque(maxlen=256)  # about which this rank has asked the others
 
 
 class SplitRun:
@@ -39,7 +42,6 @@ class SplitRun:
         self._reported: set[str] = set()
         self._splits: set[str] = set()  # that the log has, without who sums their gradients
         self._is_explained = False  # the log says what is split, or why nothing is
-        self._why_whole: str | None = None  # the first training call that was not split
         self._accelerator: weakref.ref[Any] | None = None  # that has prepared a model last
         self._modules: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
@@ -119,10 +121,10 @@ class SplitRun:
         text = f"splits {names} over {groups}{limit}"
         if text not in self._splits:
             self._splits.add(text)
-            self.report(text + _who_sums())
+            self.report(text + _who_sums(), logging.INFO)
 
-    def note_whole(self, reason: str) -> None:
-        self._why_whole = self._why_whole or reason
+    def note_whole(self) -> None:
+        self._is_explained = True
 
     def after_step(self, optimizer: Any) -> None:
         """Says at the first optimizer step why nothing has been split."""
@@ -146,14 +148,17 @@ class SplitRun:
             return
         adapters = sys.modules.get("seqsync.torch._models.batch_loop.adapter")
         if not (adapters and adapters.process.has_loop):
-            reason = self._why_whole or _NO_MODEL
-            warn(f"{VARIABLE}={self._value} has split nothing {when}: {reason}")
+            warn(f"{VARIABLE}={self._value} has split nothing {when}: {_NO_MODEL}")
 
-    def report(self, text: str) -> None:
-        if text not in self._reported and _is_rank_0():
-            self._reported.add(text)
-            # Python hides lower levels by default.
-            _log.warning("seqsync: %s=%s %s", VARIABLE, self._value, text)
+    def report(self, text: str, level: int = logging.WARNING) -> None:
+        if text in self._reported or not _is_rank_0():
+            return
+        self._reported.add(text)
+        # Python hides INFO by default, but this line is to appear wherever a warning would.
+        if _log.isEnabledFor(logging.WARNING):
+            level = level if _log.hasHandlers() else logging.WARNING  # which then goes unnamed
+            line = f"seqsync: {VARIABLE}={self._value} {text}"
+            _log.handle(_log.makeRecord(_log.name, level, "seqsync", 0, line, (), None))
 
     def report_overruled(self) -> None:
         self._is_explained = True
@@ -175,6 +180,19 @@ def _who_sums() -> str:
 def _distributed() -> Any:
     dist = sys.modules.get("torch.distributed")
     return dist if dist and dist.is_available() and dist.is_initialized() else None
+
+
+def should_print(warning: str) -> bool:
+    """Returns whether this rank prints a `warning`. Those that differ only in figures are one."""
+    if not _distributed():
+        return os.environ.get("LOCAL_RANK", "0") == "0"
+    from seqsync.torch._split.waiting import offers
+
+    message = _FIGURE.sub("", warning)
+    if message in _warnings:
+        return False
+    _warnings.append(message)
+    return offers.is_first_with(message)
 
 
 def _is_rank_0() -> bool:

@@ -25,7 +25,7 @@ _TRAINING_FACTOR = 3  # a backward pass has twice the FLOPs, fetches K/V again a
 # What a split call adds on the host: in all, and for a counted operator with those around it.
 _CALL_NS = 2_000_000
 _OPERATOR_NS = 200_000
-_TOKEN_ELEMENTS = 64  # assumed of a floating-point input, until a call has been counted
+TOKEN_ELEMENTS = 64  # assumed of a floating-point input, until a call has been counted
 _INT64_MAX = 2**63 - 1
 
 
@@ -215,7 +215,7 @@ class AssumedTransformer(NamedTuple):
 
     def counts(self, inputs: Inputs) -> Counts:
         size = next(iter(inputs.sizes.values()))  # models take their tokens first
-        tokens = size.elements / (_TOKEN_ELEMENTS if size.is_float else 1)
+        tokens = size.elements / (TOKEN_ELEMENTS if size.is_float else 1)
         return self.counts_of(tokens, size.samples)
 
     def counts_of(self, tokens: float, samples: int) -> Counts:

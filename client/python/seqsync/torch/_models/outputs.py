@@ -81,6 +81,7 @@ def complete(
             leaves_of({"the output": outputs}), "each rank gets the samples of all ranks there"
         )
         outputs = map_tensors(outputs, converter.convert)
+    call.operator = "the outputs or attributes of the call"  # for a gather without an operator
     reads.share(converter.converted.values())
     if samples is None and call.in_forward and _may_gradients_differ(call):
         call.expect_equal_gradients(converter.final_outputs)

@@ -34,6 +34,7 @@ from seqsync.torch._models.report import (
     Unsplit,
     WholeOperator,
     format_size,
+    how_to_explain,
 )
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
@@ -64,6 +65,7 @@ class StepRecord:
         self.has_warned = False
         self.has_split_training = False  # in any step
         self.must_measure = False  # the running call, whatever its step
+        self.checked: Footprint | None = None  # of a turn that has needed far more than was counted
         self._batches = Batches()
         self._on_end = on_end  # weak, since the graph of a call refers to its record
         self._ranks = 1
@@ -71,7 +73,7 @@ class StepRecord:
         self._measured_step = 0
         self._activations: Footprint | None = None  # of that step
         self._of_latest_turn: Footprint | None = None
-        self._of_own_turns: Footprint | None = None  # in the latest measured step that had one
+        self.of_own_turns: Footprint | None = None  # in the latest measured step that had one
         self._awaits_loss = False  # of those turns
         self._has_turns = False
         self._why_uncounted = _NOTHING_KEPT
@@ -101,7 +103,7 @@ class StepRecord:
         return not (self._split or self._unsplit or self._batches.whole)
 
     @property
-    def _is_measured_step(self) -> bool:
+    def is_measured_step(self) -> bool:
         """Measuring slows the host down, so only training steps 1, 2, 4, 8 and so on do it.
 
         Each turn counts as a step. Those of the first call are all measured, with the one that is
@@ -112,7 +114,8 @@ class StepRecord:
     @property
     def _footprint(self) -> Footprint | None:
         """A rank needs the most memory in its own turn, where it also has outputs and a loss."""
-        return self._of_own_turns or self._activations
+        known = filter(None, (self.checked, self.of_own_turns or self._activations))
+        return max(known, key=lambda x: x.peak().kept, default=None)
 
     def end(self, _grad: Tensor | None = None) -> None:
         """Ends the step, and warns if it has saved little. It also serves as a tensor's hook."""
@@ -122,14 +125,17 @@ class StepRecord:
         if self._on_end and (on_end := self._on_end()):
             on_end()
         self._probes.evaluate(self._step)
-        was_measured = self._is_measured_step
+        was_measured = self.is_measured_step
         self._step += 1
-        was_split = bool(self._split) and self._ranks > 1
-        if self.has_warned or not was_measured or not was_split:
+        if was_measured:
+            self.warn_of_small_saving()
+
+    def warn_of_small_saving(self) -> None:
+        if self.has_warned or not self._split or self._ranks == 1:
             return
         if text := self._lost_time() or self._lost_memory():
             self.has_warned = True
-            warn(f"a training step {text}; seqsync.torch.explain(model) says why")
+            warn(f"a training step {text}; {how_to_explain()}")
 
     def _lost_memory(self) -> str | None:
         """Returns a warning if this rank keeps far more activations than its share."""
@@ -146,7 +152,8 @@ class StepRecord:
         footprint = self._footprint
         if footprint is None or not self._saves_little(totals := footprint.peak()):
             return None
-        if totals.kept < _LARGE_BYTES and not self._saves_little(footprint.saved):
+        is_large = totals.kept >= _LARGE_BYTES or footprint.uncounted
+        if not (is_large or self._saves_little(footprint.saved)):
             return None
         ((cause, nbytes),) = totals.unsplit.most_common(1)
         return f"the largest cause is {format_size(nbytes)} for {cause.name}; {cause.remedy}"
@@ -182,7 +189,7 @@ class StepRecord:
         self._has_turns |= running.turn is not None
         if not torch.is_grad_enabled():
             return Measurement(module) if self.must_measure else None
-        if not (self._is_measured_step or self.must_measure) or compat.in_backward():
+        if not (self.is_measured_step or self.must_measure) or compat.in_backward():
             return None
         if self._measured_step != self._step:
             self._measured_step = self._step
@@ -206,14 +213,14 @@ class StepRecord:
 
     def _give_up(self, reason: str) -> None:
         """Leaves the measured step without a figure for its activations."""
-        self._activations = self._of_own_turns = None
+        self._activations = self.of_own_turns = self.checked = None
         self._why_uncounted = f"{reason} (training step {self._measured_step})"
 
     @contextlib.contextmanager
     def counting(self, module: nn.Module, inputs: Iterable[Tensor]) -> Iterator[Counts]:
         """Surrounds an unsplit call. Counting slows it, so most steps reuse earlier counts."""
         key = id(module), *(x.numel() for x in inputs)
-        if key in self._counts and not self._is_measured_step:
+        if key in self._counts and not self.is_measured_step:
             yield self._counts[key]
             return
         with counting(module) as counts:
@@ -242,6 +249,7 @@ class StepRecord:
         elif self._activations:
             self._activations.add(footprint)
             self._of_latest_turn = footprint if running.turn and running.turn.is_split else None
+        footprint.step = self._step
         return footprint
 
     def take_as_own(self) -> Footprint | None:
@@ -250,16 +258,16 @@ class StepRecord:
         if turn is None:
             self._awaits_loss &= not torch.is_grad_enabled()
             return None
-        if self._of_own_turns is None or not self._awaits_loss:
-            self._of_own_turns = Footprint(step=self._step)
+        if self.of_own_turns is None or not self._awaits_loss:
+            self.of_own_turns = Footprint(step=self._step)
         self._awaits_loss = True
-        self._of_own_turns.add(turn)
-        return self._of_own_turns
+        self.of_own_turns.add(turn)
+        return self.of_own_turns
 
     def end_own(self) -> Footprint | None:
         """Returns that sum once, for the script's backward pass to add its loss."""
         awaits_loss, self._awaits_loss = self._awaits_loss, False
-        return self._of_own_turns if awaits_loss else None
+        return self.of_own_turns if awaits_loss else None
 
     def add_batches(self, split: int, whole: int) -> None:
         self._batches = Batches(self._batches.split + split, self._batches.whole + whole)
@@ -340,7 +348,7 @@ class StepRecord:
             report.kept_attention_share = footprint.kept_attention / whole
             report.memory_cause = self._memory_cause() or ""
             report.measured_step = footprint.step
-            report.lacks_own_turn = self._has_turns and self._of_own_turns is None
+            report.lacks_own_turn = self._has_turns and self.of_own_turns is None
 
     def _other_layers(self, model: nn.Module) -> list[str]:
         """Returns the layers outside the step's calls, since calls of one layer go unseen."""

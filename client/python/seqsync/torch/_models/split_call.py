@@ -17,7 +17,7 @@ from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import as_arguments
 from seqsync.torch._models.family import Family
 from seqsync.torch._models.record import RecordedCall
-from seqsync.torch._models.report import largest_gather
+from seqsync.torch._models.report import how_to_explain, largest_gather
 from seqsync.torch._models.unsplit_call import has_graph, has_long_input
 from seqsync.torch._models.wrap import Wrapping
 from seqsync.torch._sharded.call import SplitCall, trusted
@@ -164,7 +164,6 @@ def _warn_if_barely_split(
     largest = max((x.shape for x in inputs), key=torch.Size.numel, default=())
     adapter.warn_once(
         f"splits only {split_share:.0%} of its FLOPs, with an input of shape {tuple(largest)}; "
-        f"{largest_gather(call)}"
-        "seqsync.torch.explain(model) says why, right after such a call",
+        f"{largest_gather(call)}{how_to_explain()}",
         trains,
     )

@@ -112,6 +112,7 @@ class CallState:
         self.runs_collectives = True  # of the model, in the running pass; or else they stop it
         self.offer: OfferTerms | None = None
         self.was_too_large = False  # it has run whole, and out of memory
+        self.why_no_saving: str | None = None  # in a turn, so that it prefers to run whole
         self.has_result = False  # it has run whole, and only serves the turns of those that were
         # While the call can still begin again, this undoes what its turns have done to the job.
         self.rewind: Callable[[], None] | None = None

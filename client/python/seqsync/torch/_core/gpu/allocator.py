@@ -34,6 +34,13 @@ _FIGURES = (
 )
 
 
+def allocator_bytes(device: torch.device, kind: str, when: str = "current") -> int:
+    """Returns the "allocated" or "reserved" bytes of a GPU, or their "peak". A CPU gives 0."""
+    if device.type != "cuda":
+        return 0
+    return int(torch.cuda.memory_stats_as_nested_dict(device)[f"{kind}_bytes"]["all"][when])
+
+
 class Shortage(NamedTuple):
     """Holds the bytes of a GPU at the moment when an allocation has failed.
 

@@ -14,7 +14,7 @@ import itertools
 import sys
 import threading
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -25,6 +25,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from seqsync._graphs import walk
 from seqsync.torch._core.attention import kept
 from seqsync.torch._core.averaging import owners
+from seqsync.torch._core.gpu.allocator import allocator_bytes
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.logits.head_chunks import chunk_rows
 from seqsync.torch._sharded.reporting.footprint import (
@@ -33,6 +34,7 @@ from seqsync.torch._sharded.reporting.footprint import (
     LossMemory,
     Totals,
     WholeCall,
+    WholeTensor,
 )
 
 # Of the bytes that a checkpointed layer creates, about this share exists at the peak of its
@@ -43,7 +45,7 @@ _GATED_MLP = 1, 1, -1, 1, 1, -3  # the inner tensors that it creates and frees
 WHOLE = Cause(
     "whole inputs and code that runs on plain tensors",
     "inputs stay whole, which matters less with more layers; for other code, run all layers inside "
-    "one call of the parallelized module's forward, or parallelize the module that calls them",
+    "one call of the model's forward method",
 )
 
 
@@ -88,6 +90,10 @@ class Measurement:
         self._created: dict[StorageWeakRef, int] = {}  # by the call, with their bytes
         self._layer = Totals()
         self._whole = WholeCall()
+        self._largest_whole = WholeTensor()
+        self._device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")
+        self._peak = allocator_bytes(self._device, "allocated", "peak")
+        self._largest_rise = 0, ""  # of that peak, and its place
         self._losses: dict[torch.Size, LossMemory] = {}  # by the shape of the head
         self._weights = {storage_of(x) for x in (*model.parameters(), *model.buffers())}
         self._weight_shapes = {tuple(sorted(shape)) for shape, _ in owners.shaped_weights(model)}
@@ -103,6 +109,8 @@ class Measurement:
             return Value(0, cause)
         if storage not in self._values:
             nbytes = x.untyped_storage().nbytes()
+            if scale == 1:
+                self.note_whole(x)
             self._values[storage] = Value(nbytes * scale, cause)
             if scale > 1 or self.has_results:
                 self._created[storage] = nbytes
@@ -117,6 +125,18 @@ class Measurement:
                 self._created[copied] = copy.untyped_storage().nbytes()
                 value.cause = cause
         return value
+
+    def note_whole(self, x: Tensor) -> None:
+        if self._storage_of_activation(x):
+            nbytes = min(x.nbytes, x.untyped_storage().nbytes())
+            self._largest_whole = max(self._largest_whole, WholeTensor(nbytes, tuple(x.shape)))
+
+    def note_peak(self, place: Callable[[], str]) -> None:
+        """Follows an operator. Only the allocator sees the plain code since the previous one."""
+        earlier = self._peak
+        self._peak = allocator_bytes(self._device, "allocated", "peak")
+        if self._peak - earlier > self._largest_rise[0]:
+            self._largest_rise = self._peak - earlier, place()
 
     def record_inner(self, nbytes: int, has_gradients: bool) -> None:
         """Notes a module on plain shards, whose inner tensors have `nbytes` in one process."""
@@ -258,6 +278,9 @@ class Measurement:
         footprint = Footprint(self._totals(further), layer=self._layer)
         footprint.kept_attention = kept.extra_bytes() - self._attention_before
         footprint.is_partial = is_partial
+        footprint.largest_whole = self._largest_whole
+        self.note_peak(lambda: "the return from the model's forward method")
+        _, footprint.place_of_peak = self._largest_rise
         footprint.freed = sum(nbytes for x, (nbytes, _) in self._kept.items() if x.expired())
         footprint.counted = {*self._kept, *filter(None, self._weights)}
         footprint.losses = [x for shape, x in self._losses.items() if shape == self.deferred_head]

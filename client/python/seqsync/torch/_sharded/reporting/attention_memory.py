@@ -49,6 +49,7 @@ def of_sdpa(
     if repeats_heads:
         values.append(Value(_growth(*operands, operand_dtype(query)), WHOLE))
     if attn_mask is not None:
+        measurement.note_whole(attn_mask)
         values.append(_mask(measurement, attn_mask, operand_dtype(query)))
     return values
 

@@ -27,6 +27,20 @@ OUTPUTS = Cause(
 _WHOLE_LOGITS = Cause("logits that the loss needs at once", "see docs/guide/long-sequences.md")
 
 
+class WholeTensor(NamedTuple):
+    nbytes: int = 0
+    shape: tuple[int, ...] = ()
+
+
+class Uncounted(NamedTuple):
+    """Describes memory that only the allocator's peak has shown. One process has it too."""
+
+    nbytes: float
+    lasting: float  # the part that exists beside a layer's activations
+    copies: float  # the part for whole outputs, which the count of one process has already
+    cause: Cause
+
+
 @dataclasses.dataclass
 class Totals:
     """Bytes of activations. `unsplit` has those that are whole, or that one process lacks."""
@@ -113,6 +127,9 @@ class Footprint:
     freed: int = 0  # of `saved.kept`, by offloading or with a checkpoint that has no graph
     is_partial: bool = False  # hooks hide some of the saved tensors
     step: int = 0
+    uncounted: Uncounted | None = None
+    largest_whole: WholeTensor = dataclasses.field(default_factory=WholeTensor)  # of the operands
+    place_of_peak: str = ""  # the operator by whose end the allocator's peak has risen most
 
     def add(self, call: Footprint) -> None:
         self.saved += call.saved
@@ -124,7 +141,13 @@ class Footprint:
 
     def peak(self) -> Totals:
         losses = sum((x.totals() for x in self.losses), Totals())
-        return self.saved + self.other + losses.followed_by(self.layer)
+        passing = losses.followed_by(self.layer)
+        if extra := self.uncounted:
+            kept = passing.kept + extra.nbytes
+            in_one_process = max(passing.in_one_process + extra.lasting, kept - extra.copies)
+            passing = Totals(kept, in_one_process, passing.unsplit.copy())
+            passing.unsplit[extra.cause] += int(extra.nbytes)
+        return self.saved + self.other + passing
 
     @property
     def share(self) -> float:

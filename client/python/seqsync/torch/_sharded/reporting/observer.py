@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from seqsync._packages import with_script_line
 from seqsync._patching import patched
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import dispatch
@@ -24,6 +25,7 @@ T = TypeVar("T")
 _Further = Callable[[Measurement], Sequence[Value]]  # see `Span.further`
 
 RULE_REMEDY = "if it does not mix tokens, give it a rule with seqsync.torch.register_rule"
+_GATHER_REMEDY = f"it runs on whole tensors, so replace it, or {RULE_REMEDY}"
 _CHECKPOINT_REMEDY = "checkpoint the layers around it"
 
 
@@ -74,6 +76,7 @@ def observe(
         results = tensors_in([result], [])
         further_values = further(measurement) if further and any(map(is_split, results)) else ()
     _end_operator(measurement, name, operands, values, results, further_values)
+    measurement.note_peak(lambda: f"{name} at {with_script_line(source_line())}")
     return result
 
 
@@ -92,7 +95,7 @@ def _end_operator(
     if split is not None:
         cause = Cause(f"{name} at {source_line()}", _CHECKPOINT_REMEDY)
     elif split_operands:  # all of them were gathered
-        cause = Cause(f"{name} at {source_line()}", RULE_REMEDY)
+        cause = Cause(f"{name} at {with_script_line(source_line())}", _GATHER_REMEDY)
     else:
         cause = WHOLE
     with patched(measurement, "has_results", True):

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import torch
 from torch import Tensor, nn
 
+from seqsync._packages import with_script_line
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split.backward import parking
@@ -88,7 +89,7 @@ class LocalGradients:
             return
         self.check()
         if self._use:
-            self._note_use(source_line())
+            self._note_use(with_script_line(source_line()))
             self.end()
 
     def _note_use(self, line: str) -> None:

@@ -9,6 +9,7 @@ A call passes through these files in order:
     rule.py         says whether it waits for the other ranks, or is offered to them
     parts.py        lists the modules inside it that may take them instead
     fitting.py      says whether it is short enough to run whole
+    large_arguments.py  says whether a turn would copy more than it saves
     beginning.py    has the ranks agree on the call, and on the order of its turns
 
 script_backward.py then finds out what the script's backward pass wants of each call.

@@ -21,7 +21,7 @@ from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split.backward import weight_hooks
-from seqsync.torch._split.calls import fitting
+from seqsync.torch._split.calls import fitting, large_arguments
 from seqsync.torch._split.calls.rule import TrainerStep
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.failures import Retry
@@ -80,7 +80,7 @@ def begin(
     has_gradients = torch.is_grad_enabled()
     obstacles.check_layers(module)
     if has_gradients and model.reducer.has_joined_ranks:
-        model.warn_of_whole("some ranks have run out of batches, and wait in DDP's join")
+        model.warn_of_whole("a call runs unsplit, since some ranks wait in DDP's join")
         return None
     holding.release("another call")
     signals.deliver()  # those of an earlier call, which has had no backward pass
@@ -94,7 +94,9 @@ def begin(
     else:
         model.begin_call()
         if not model.meetings.have_all_come():
-            model.warn_of_whole(f"other ranks do not make the call at {model.line}")
+            model.warn_of_whole(
+                f"other ranks do not make the call at {model.line}, so it runs unsplit"
+            )
             return None
     inputs = by_name(module.forward, args, kwargs)
     return _agree(state, model, module, _taking_inputs(method, len(args)), inputs, step)
@@ -168,10 +170,8 @@ def _agree(
     kind = fitting.kind_of_call(model, module)
     if limits and not state.was_too_large:
         limits.select((kind, flags_of(inputs)))
-        samples = samples_in(inputs)
         model.short_calls.input_sizes = sizes_of(inputs, len(arguments.data))
-        fit = fitting.fit(model, module, model.short_calls.input_sizes, samples, bool(step))
-        cost = cost_of_turn(limits.transformer, limits.token_share * fit.tokens, samples, size)
+        fit, cost = _fit_and_cost(state, model, module, inputs, size, bool(step))
 
     rows = model.meetings.meet(
         Meeting.CALL,
@@ -211,6 +211,25 @@ def _agree(
     saved.kind = kind
     saved.position = fitting.position_of_call(model)
     return _in_turns(state, model, saved, plan, summaries, retry)
+
+
+def _fit_and_cost(
+    state: CallState,
+    model: WatchedModel,
+    module: nn.Module,
+    inputs: Inputs,
+    size: int,
+    is_in_trainer: bool,
+) -> tuple[Fit, Cost]:
+    """Decides where this rank's call fits. Without a cost, it gets no turn for balance."""
+    samples = samples_in(inputs)
+    fit = fitting.fit(model, module, model.short_calls.input_sizes, samples, is_in_trainer)
+    if torch.is_grad_enabled() and not fitting.always_takes_turn(model):
+        if reason := large_arguments.why_whole(model, module, inputs):
+            state.why_no_saving = None if fit.fits_whole else reason
+            return fit._replace(fits_whole=True), Cost()
+    limits = model.short_calls.limits(module, torch.is_grad_enabled())
+    return fit, cost_of_turn(limits.transformer, limits.token_share * fit.tokens, samples, size)
 
 
 def _saved_call(
@@ -334,11 +353,11 @@ def _ranks_of_calls(
     largest = model.runtime.group.size
     if any(x.has_result for x in summaries):
         return [0 if x.has_result else largest for x in summaries]
-    planner = model.short_calls.planner()
     costs = [x.cost for x in summaries]
     fits_whole = [bool(x.fits_whole) for x in summaries]
-    if all(fits_whole) and not torch.is_grad_enabled():  # Such calls gain too little from balance.
+    if all(fits_whole) and not _may_gain_from_balance(costs):
         return [1] * len(costs)
+    planner = model.short_calls.planner()
     # Experts would count the tokens of a rank that only goes along.
     if model.gathers and experts.layers_of(module):
         return planner.plan([Cost()] * len(costs), [all(fits_whole)] * len(costs))
@@ -351,6 +370,11 @@ def _ranks_of_calls(
     if any(x.may_fail for x in summaries):  # Beside turns, a whole call gets no second attempt.
         return planner.plan(costs, [bool(x.fits_whole and not x.may_fail) for x in summaries])
     return ranks
+
+
+def _may_gain_from_balance(costs: Sequence[Cost]) -> bool:
+    """Calls without gradients gain too little."""
+    return torch.is_grad_enabled() and any(x.flops for x in costs)
 
 
 def _plan(model: WatchedModel, module: nn.Module, summaries: Sequence[_Summary]) -> TurnPlan:

@@ -7,6 +7,7 @@ it also fits if it leaves a margin in the memory that is free.
 from __future__ import annotations
 
 import bisect
+import logging
 import math
 
 import torch
@@ -55,7 +56,7 @@ def fit(
     found = _without_threshold(model, module, sizes, samples, is_in_trainer)
     tokens = found.tokens
     threshold = model.run.threshold()
-    if threshold is None or _always_takes_turn(model):
+    if threshold is None or always_takes_turn(model):
         return found
     if not (model.run.is_auto and threshold):
         return Fit(tokens, tokens <= threshold)
@@ -76,7 +77,7 @@ def _without_threshold(
     limits = model.short_calls.limits(module, has_gradients)
     known = limits if limits.has_turns else model.short_calls.limits(module, True)
     tokens = known.predict(sizes)
-    if _always_takes_turn(model):
+    if always_takes_turn(model):
         return Fit(tokens, False)
     found = _by_earlier_turns(model, module, sizes, samples, tokens, is_in_trainer)
     if not has_gradients and not found.fits_whole:
@@ -90,7 +91,7 @@ def _without_threshold(
     return found
 
 
-def _always_takes_turn(model: WatchedModel) -> bool:
+def always_takes_turn(model: WatchedModel) -> bool:
     if model.adapter and model.adapter.awaits_verification:
         return True
     if not torch.is_grad_enabled():
@@ -221,7 +222,8 @@ def _report_limit(
         model.run.report(
             f"finds that a batch of {type(module).__name__} fits one rank with up to {most} "
             f"tokens, in {format_size(int(max(allowed, 0)))}; to keep that limit in every run, set "
-            f"SEQSYNC_SPLIT_ABOVE={most}"
+            f"SEQSYNC_SPLIT_ABOVE={most}",
+            logging.INFO,
         )
 
 

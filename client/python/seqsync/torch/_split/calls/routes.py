@@ -29,7 +29,7 @@ from seqsync.torch._models.module_tree import is_trainable
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import fitting, parts, rule
+from seqsync.torch._split.calls import fitting, large_arguments, parts, rule
 from seqsync.torch._split.calls.beginning import begin
 from seqsync.torch._split.memory import note
 from seqsync.torch._split.model import failures
@@ -47,8 +47,8 @@ from seqsync.torch._split.waiting import holding, obstacles, offers, signals
 from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
 
 _NEEDS_VARIABLE = (
-    "a failed turn cannot be undone with sharded weights or gradients; if all ranks make this "
-    "call, set SEQSYNC_SPLIT_CALLS=all"
+    "by default only training calls are split if the weights or gradients are sharded; if this "
+    "call needs too much memory and all ranks make it, set SEQSYNC_SPLIT_CALLS=all"
 )
 _OTHER_WEIGHTS = "the ranks have different weights in it"
 _NOT_OFFERED = (
@@ -112,6 +112,7 @@ class _Route:
         self._has_gradients = torch.is_grad_enabled()
         self._is_layer = self._module in self._model.layers
         self._step = rule.thread.step
+        self._trains_in_eval_mode = False  # as it seems, before the first backward pass
         self._name = type(self._module).__name__
         self._whole: note.Situation | None = None  # says why the call has no turn
 
@@ -146,6 +147,7 @@ class _Route:
             return (yield from self._run_offered(None))
         if doubt and kind not in self._model.trained_anyway:
             return (yield from self._run_doubtful(kind, doubt))
+        self._model.has_used_training_mode |= not doubt
         if obstacle := self._obstacle_around():
             return (yield from self._run_as_script(obstacle))
         return (yield from self._run_together())
@@ -164,13 +166,21 @@ class _Route:
         """Offers a call that may not train. Later ones of its `kind` wait, if it turns out to."""
         model = self._model
         count = model.planned_calls
+        # A script may turn dropout off in this way. Without sharding, any offer gets its turns.
+        if doubt == rule.IN_EVAL_MODE and model.communicates:
+            self._trains_in_eval_mode = not model.has_used_training_mode
         result = yield from self._run_offered(kind)
         if self._state.phase in phases.AWAITING_BACKWARD:  # its own backward pass notes the kind
             return result
         was_planned = model.planned_calls > count
+        reason = (
+            None if was_planned else large_arguments.why_whole(model, self._module, self._inputs)
+        )
+        if reason:
+            self._warn(reason)
 
         def notice(_: object) -> None:
-            if kind not in model.trained_anyway and not was_planned:
+            if kind not in model.trained_anyway and not (was_planned or reason):
                 name = type(model.module).__name__
                 model.warn_of_whole(f"{name} ran unsplit, since {doubt}; later calls are split")
             model.trained_anyway.add(kind)
@@ -201,6 +211,7 @@ class _Route:
         is_checkpointed = is_reentrant and is_root and can_restart
         is_trainers_own = self._step is not None and not self._is_layer
         is_common = model.run.calls() == "all" or (is_trainers_own and not model.is_found)
+        is_common |= self._trains_in_eval_mode
         self._state.offer = OfferTerms(self._step is not None, is_common, is_checkpointed, kind)
         if obstacle := self._obstacle_around():
             return (yield from self._run_as_script(obstacle))
@@ -238,6 +249,8 @@ class _Route:
 
     def _seems_to_train(self) -> bool:
         """Returns whether a backward pass is likely, in which a whole call may not fit."""
+        if self._trains_in_eval_mode:
+            return self._model.gathers  # or else one rank may make the call alone
         if not (self._has_gradients and (self._model.is_found or self._is_layer)):
             return compat.in_backward()
         if any(x.requires_grad for x in tensors_of(self._inputs).values()):
@@ -339,6 +352,9 @@ class _Route:
             if results:
                 return results.pop()
             self._whole = note.short_call(self._name, model)
+            if reason := self._state.why_no_saving:
+                self._note_whole(reason)
+                model.say_once(f"a call of {self._name} runs unsplit, since {reason}")
             if plan.may_fail:
                 result = yield from self._run_whole_if_it_fits(plan.heads)
                 self._serve_failed_calls()
@@ -460,7 +476,7 @@ class _Route:
         self._note_whole(reason)
         # That reason holds for all parts of the model, which share one warning.
         name = "the model" if reason == obstacles.NO_LONGER_AVERAGED else self._name
-        self._model.warn_of_whole(f"{name} runs unsplit, since {reason}")
+        self._model.warn_of_whole(f"a call of {name} runs unsplit, since {reason}")
 
 
 def _digest_of_weights(module: nn.Module) -> int:

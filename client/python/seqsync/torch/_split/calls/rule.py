@@ -37,6 +37,8 @@ from seqsync.torch._split.short.tokens import is_longer_than_prompt
 from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.waiting import offers
 
+IN_EVAL_MODE = "it is in eval mode"
+
 
 class TrainerStep(NamedTuple):
     """Describes a part of a trainer in which all ranks are expected to make the same calls."""
@@ -110,7 +112,7 @@ def doubt(model: WatchedModel, module: nn.Module, is_wrapped: bool, inputs: Inpu
         if not beside:
             return "it has no trainable weight"
     is_training = any(x.training for x in (*beside, *tree.modules(module)))
-    return None if is_training else "it is in eval mode"
+    return None if is_training else IN_EVAL_MODE
 
 
 def _trainable_beside(module: nn.Module) -> list[nn.Module]:
@@ -151,8 +153,9 @@ def _gets_training_batches(module: nn.Module, needs_gradient: bool) -> bool:
 
 def _has_cache(inputs: Inputs) -> bool:
     """Returns whether a call decodes. A turn would have to send its whole KV cache."""
-    for name, x in inputs.items():
-        is_given = not (x is None or x is False or isinstance(x, Tensor))
-        if containers.is_kv_cache(x) or (is_given and ("cache" in name or "past" in name)):
-            return True
-    return False
+    return any(is_cache(name, x) for name, x in inputs.items())
+
+
+def is_cache(name: str, x: object) -> bool:
+    is_given = not (x is None or x is False or isinstance(x, Tensor))
+    return containers.is_kv_cache(x) or (is_given and ("cache" in name or "past" in name))

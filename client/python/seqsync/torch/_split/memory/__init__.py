@@ -3,4 +3,5 @@
 note.py      says whether the failed code was split, and names the next remedy
 holders.py   counts the weights, gradients and optimizer states on the device
 owner.py     counts the activations outside a turn
+peak.py      holds the counted activations against the allocator's peak
 """

@@ -53,15 +53,15 @@ def missing_gradients(device: torch.device) -> int:
 
 
 def weights() -> list[Tensor]:
-    return [p for module in _all_modules() for p in module.parameters()]
+    return [p for module in modules() for p in module.parameters()]
 
 
-def _all_modules() -> list[nn.Module]:
+def modules() -> list[nn.Module]:
     return [*(model.module for model in watched.models()), *_modules]
 
 
 def _holders() -> Iterator[tuple[str, Iterable[object]]]:
-    for module in _all_modules():
+    for module in modules():
         yield f"weights of {type(module).__name__}", (*module.parameters(), *module.buffers())
     leaves = weights()
     for optimizer in list(_optimizers):

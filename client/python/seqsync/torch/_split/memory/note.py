@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import functools
 import sys
+import traceback
 from collections import Counter
 from typing import NamedTuple
 
 import torch
+from torch import nn
 
 from seqsync import _patches
 from seqsync.torch._core.gpu import allocator
@@ -22,6 +24,7 @@ from seqsync.torch._core.gpu.allocator import Shortage
 from seqsync.torch._core.out_of_memory import is_out_of_memory
 from seqsync.torch._models.batch_loop import error_notes
 from seqsync.torch._models.batch_loop.adapter import process
+from seqsync.torch._models.module_tree import LAYERS, is_trainable
 from seqsync.torch._models.report import format_size
 from seqsync.torch._sharded.interop import checkpoints
 from seqsync.torch._sharded.reporting.observer import RULE_REMEDY
@@ -88,6 +91,9 @@ def add_in_backward(error: BaseException) -> None:
     situation = Situation(text, "Compute the loss in chunks, or inside the model's forward method.")
     if call := step.whole_call:
         situation = Situation(f"{text}. It {call.text}", call.remedy)
+    elif missed := next((x for x in holders.modules() if _is_missed(x) and is_trainable(x)), None):
+        other = _missed(missed)
+        situation = Situation(f"{text}. It {other.text}", f"{situation.remedy} {other.remedy}")
     error_notes.replace(error, _text(error, _of_turn(error) or situation))
 
 
@@ -99,7 +105,7 @@ def install() -> None:
 
 def _print_for_uncaught(error: BaseException) -> None:
     if _needs_note(error):
-        sys.stderr.write(f"{_text(error, _of_turn(error) or _OUTSIDE)}\n")
+        sys.stderr.write(f"{_text(error, _of_turn(error) or _of_missed(error) or _OUTSIDE)}\n")
 
 
 def _needs_note(error: BaseException) -> bool:
@@ -125,6 +131,32 @@ def _of_turn(error: BaseException) -> Situation | None:
             "Set SEQSYNC_SPLIT_ABOVE=0, or remove the cause in that warning.",
         )
     return None
+
+
+def _of_missed(error: BaseException) -> Situation | None:
+    """Describes the outermost module whose `forward` the error has left, if that is not watched."""
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        module = frame.f_locals.get("self")
+        if isinstance(module, nn.Module) and frame.f_code.co_name == "forward":
+            return _missed(module) if _is_missed(module) else None
+    return None
+
+
+def _is_missed(module: nn.Module) -> bool:
+    """Returns False for a single layer or a loss, and for a part of a watched model."""
+    modules = set(module.modules())
+    if any(not modules.isdisjoint(x.module.modules()) for x in watched.models()):
+        return False
+    return sum(isinstance(x, LAYERS) for x in modules) > 1
+
+
+def _missed(module: nn.Module) -> Situation:
+    name = type(module).__name__
+    return Situation(
+        f"has not recognized {name} as a model with long inputs, and so has not split it",
+        f"To have {name} split, keep its blocks in an nn.ModuleList of a module of your own class, "
+        "and call that module, not its forward method. If it trains, wrapping it in DDP is enough.",
+    )
 
 
 def _split_call(error: BaseException, model: WatchedModel, batch: str) -> Situation:

@@ -61,6 +61,7 @@ class WatchedModel(WrappedModel):
         self.short_calls = ShortCalls(self)
         self.is_recomputed = False  # a backward pass of the script has called it
         self.has_trained = False  # all ranks have made a call with gradients
+        self.has_used_training_mode = False  # in such a call
         self.planned_calls = 0
         self.whole_calls = 0  # that have drawn a warning, or would have
         self.layers: set[nn.Module] = set()  # that take turns inside a call which cannot
@@ -159,13 +160,17 @@ class WatchedModel(WrappedModel):
         self.run.note_split(name, self.runtime.group.size)
 
     def warn_of_whole(self, reason: str) -> None:
-        """Warns once for each cause. Details, such as the rank that was missing, follow a colon."""
+        """Records a call that runs whole without a plan."""
         self.whole_calls += 1
         if torch.is_grad_enabled():
             training.add_batch(self.module, 0, is_split=False)
-        self.run.note_whole(reason)
+        self.run.note_whole()
+        self.say_once(reason)
+
+    def say_once(self, reason: str) -> None:
+        """Warns once for each cause. Details, such as the rank that was missing, follow a colon."""
         cause, _, _ = reason.partition(": ")
-        warn(f"a call saves no memory: {reason}", key=cause, scope=self)
+        warn(reason, key=cause, scope=self)
 
     def mark_graph(self, result: object) -> None:
         """Marks the nodes of a call's `result`, whose backward pass may come on another thread."""

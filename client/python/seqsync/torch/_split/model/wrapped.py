@@ -40,15 +40,15 @@ class VariableState(Protocol):
     def start(self) -> dict[str, Any]:
         """Compares the ranks' variables, and returns the options for memory. Collective."""
 
-    def report(self, text: str) -> None:
+    def report(self, text: str, level: int = ...) -> None:
         """Logs `text` once, on rank 0."""
 
     def report_overruled(self) -> None: ...
 
     def note_split(self, names: str, size: int) -> None: ...
 
-    def note_whole(self, reason: str) -> None:
-        """Keeps the reason for a training call that is not split, in case that none is."""
+    def note_whole(self) -> None:
+        """Notes that a warning says why a call is not split."""
 
 
 class WrappedModel:

@@ -120,6 +120,7 @@ class Deliveries:
         self._outputs: weakref.WeakValueDictionary[int, _Output] = weakref.WeakValueDictionary()
         self._stream: torch.cuda.Stream | None = None
         self.may_be_lazy = True  # for this rank's script
+        self.fetched_bytes = 0  # of the lazy outputs that it has read
 
     def add(self, position: int, x: Sharded, name: str, is_lazy: bool) -> Tensor:
         """Returns this rank's shard of `x`, from which its backward pass begins."""
@@ -212,6 +213,7 @@ class Deliveries:
         with (self.interrupt() or contextlib.nullcontext)():
             if position not in self._shards:
                 return None
+            self.fetched_bytes += self.routes[position].geometry.nbytes
             with on_stream(self._stream) if self._stream else contextlib.nullcontext():
                 self._order(position)
                 return _arrived(self.routes[position].assemble(self._gather(position), device))

@@ -118,7 +118,8 @@ class Results:
         sent: set[int] = set()  # the chunks of one head have the same weights
         for x, formula, operands in parts:
             self._heads.append((formula, list(map(id, operands))) if operands else None)
-            if id(x) in main and not operands and _are_large_logits(x):
+            # In training, the count of the activations finds them.
+            if id(x) in main and not (operands or x.requires_grad) and _are_large_logits(x):
                 _warn_of_whole_logits(x)
             new = {id(y): y for y in operands if id(y) not in sent}
             sent.update(new)

@@ -23,6 +23,7 @@ from seqsync.torch._sharded.reporting.footprint import Footprint
 from seqsync.torch._split.short.tokens import Sizes
 
 LOGIT_BYTES = 14  # for a token and a class: the logit, the log-softmax and two gradients
+_COPY_BYTES = 6  # for a weight that FSDP gathers in float32, and autocast then casts
 # These count tensors of the largest size.
 _OPERAND_COPIES = 2  # in another type, and contiguous
 _GRADIENTS = 3  # of an operator's result and of two operands
@@ -55,6 +56,12 @@ class WeightBytes(NamedTuple):
         copies = max(copies, total - sum(x[0] for x in layers))  # which may be gathered already
         # A gradient is copied for its reduction, which overlaps with the next layer.
         return cls(copies, 2 * layer, largest + 3 * trained_layer, 2 * min(copies, trained))
+
+    @classmethod
+    def at_most(cls, module: nn.Module, uncounted: float) -> WeightBytes:
+        """Takes as many of the `uncounted` bytes for copies as the weights can explain."""
+        elements = sum(shape.numel() for shape, _ in owners.shaped_weights(module))
+        return cls.of(module, min(max(uncounted, 0), _COPY_BYTES * elements))
 
 
 def _bytes_of_weights(module: nn.Module) -> tuple[int, int, int]:

@@ -20,12 +20,13 @@ from seqsync.torch._internals import tree
 from seqsync.torch._models.cost import AssumedTransformer
 from seqsync.torch._models.record import RecordedCall
 from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.reporting.footprint import Footprint
 from seqsync.torch._split.short import head
 from seqsync.torch._split.short.demand import LOGIT_BYTES, Demand, Scale, WeightBytes
 from seqsync.torch._split.short.tokens import Sizes, TokenCounts
 
 # Bytes at the peak. A turn has only the first kind, but a whole call may have all.
-_FEATURE_BYTES = 64  # for a token and a feature: the least that a layer's backward pass needs
+FEATURE_BYTES = 64  # for a token and a feature: the least that a layer's backward pass needs
 _BIAS_BYTES = 2  # for a pair of tokens: what PyTorch makes of a flag in a mask
 _MASK_BYTES = 1 + _BIAS_BYTES
 _SCORE_BYTES = 12  # for a pair and a head: the score, its softmax and a gradient
@@ -101,7 +102,7 @@ class Limits:
         self._head = self._head or call.deferred_head
         for width, pair_bytes in _bytes_of_pairs(call):
             self._pair_bytes = max(self._pair_bytes, pair_bytes)
-            self._pair_cost = max(self._pair_cost, pair_bytes / (_FEATURE_BYTES * width))
+            self._pair_cost = max(self._pair_cost, pair_bytes / (FEATURE_BYTES * width))
         for layer in call.runtime.jobs.layers:
             nbytes = layer.heads * (layer.dim + layer.value_dim) * layer.dtype.itemsize
             self._kv_bytes = max(self._kv_bytes, nbytes)
@@ -144,7 +145,7 @@ class Limits:
             tokens = min(tokens, max(call.first_tokens, *call.attended_tokens))
         whole = footprint.whole
         if call.graphs:  # whose inner tensors nothing has seen
-            hidden = tokens * self.transformer.width * _FEATURE_BYTES / 4
+            hidden = tokens * self.transformer.width * FEATURE_BYTES / 4
             whole.largest_tensor = max(whole.largest_tensor, hidden)
             whole.largest_gradient = max(whole.largest_gradient, hidden)
         counted = (footprint.saved + footprint.other).kept - footprint.freed
@@ -207,6 +208,13 @@ class Limits:
         scale = self._scale(tokens, samples)
         return self.demand.with_gradients(scale, ranks, True, tokens * self._kv_bytes)
 
+    def margin_of_count(self, footprint: Footprint, sizes: Sizes, ranks: int) -> float:
+        """Returns the temporary bytes that any turn may need above its counted activations."""
+        tokens = self.predict(sizes)
+        shards = min(tokens * self.transformer.width * FEATURE_BYTES, footprint.whole.created)
+        blocks = sum(min(x.elements, x.block_rows * x.classes) for x in footprint.losses)
+        return shards / ranks + footprint.whole.keys * self._kv_bytes + LOGIT_BYTES * blocks
+
     def _scale(self, tokens: float, samples: int) -> Scale:
         """Later turns may have shown that the measured one had fewer tokens than it seemed."""
         assert self.demand
@@ -250,7 +258,7 @@ class Limits:
         if not (needed <= share and self._counts.fit_in_each_part(sizes)):
             return Fit(tokens, False)
         classes, width = self._head or (0, 1)
-        if needed + tokens * LOGIT_BYTES * classes / (_FEATURE_BYTES * width) <= share:
+        if needed + tokens * LOGIT_BYTES * classes / (FEATURE_BYTES * width) <= share:
             return Fit(tokens, True)
         return Fit(tokens, can_defer, can_defer)
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 
 from seqsync import _run_job
+from seqsync.torch._core.gpu.allocator import allocator_bytes as allocator_bytes
 
 _STEPS = 64  # The room on a GPU is rounded down to this part of its memory, so that runs repeat.
 _CGROUPS = Path("/sys/fs/cgroup")
@@ -29,13 +30,6 @@ def free_bytes(device: torch.device) -> float:
     usable = min(unused + allocator_bytes(device, "reserved"), allowed)
     step = allowed / _STEPS
     return float((usable - allocator_bytes(device, "allocated")) // step * step)
-
-
-def allocator_bytes(device: torch.device, kind: str) -> int:
-    """Returns the "allocated" or "reserved" bytes of a GPU, or 0 for the CPU."""
-    if device.type != "cuda":
-        return 0
-    return int(torch.cuda.memory_stats_as_nested_dict(device)[f"{kind}_bytes"]["all"]["current"])
 
 
 def _free_on_host() -> float:

@@ -20,6 +20,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from torch import Tensor, nn
 
 from seqsync import _patches, _patching
+from seqsync._packages import with_script_line
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.consistency import differences
 from seqsync.torch._internals import compat
@@ -89,7 +90,7 @@ class GradientUse:
         """Records the running line, unless it is a logger's that reads at any time."""
         if self._mixed and not is_assigned and self._thread != threading.get_ident():
             return
-        self.line = source_line()
+        self.line = with_script_line(source_line())
         _unused_gradients.pop(id(self), None)
         self._digests = self._present_digests() if self._mixed else None
 
@@ -156,7 +157,7 @@ class WeightsAtCall:
         name = self._names.get(id(p))
         if name is None:
             return
-        line = source_line()
+        line = with_script_line(source_line())
         has_written = True if is_assigned else _has_written.get(line)
         if has_written is not False:
             if name not in self._digests:

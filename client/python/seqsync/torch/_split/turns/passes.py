@@ -37,6 +37,7 @@ from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._sharded.tensor import full_tensor, is_split
 from seqsync.torch._split.backward import gradients, local_gradients, weight_hooks
 from seqsync.torch._split.backward.gradients import Grads, Outputs
+from seqsync.torch._split.memory import peak
 from seqsync.torch._split.memory.owner import count_outputs
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.outputs.backward_writes import TurnTensors, Writes
@@ -111,6 +112,7 @@ class Passes:
         self._kernels: Choices = {}  # for attention, which that pass has made
         self._first: Operands | None = None  # of that pass
         self._unchecked: Operands | None = None
+        self._peak: peak.PeakCheck | None = None
 
     @contextlib.contextmanager
     def _running(self, phase: Phase) -> Iterator[None]:
@@ -173,6 +175,7 @@ class Passes:
 
         Only the owner needs the result.
         """
+        peak.close()
         weights = self._request.state.weights.restored(self._model.line)
         run = surroundings or self._request.surroundings.run
         with weights, self._as_at_first(), self._running(Phase.FORWARD):
@@ -212,6 +215,10 @@ class Passes:
             limits.select((request.kind, flags_of(inputs)))
         is_measured = limits is not None and limits.is_worth_measuring(sizes)
         allocated = room.allocator_bytes(request.stream_device, "allocated") if is_measured else 0
+        self._peak = None
+        trains_on_gpu = request.has_gradients and request.stream_device.type == "cuda"
+        if limits and trains_on_gpu and (is_measured or adapter.record.is_measured_step):
+            self._peak = peak.PeakCheck(adapter.record, request.stream_device, limits, sizes)
         with (
             patched(self._runtime.weights, "are_compared", request.has_compared_weights),
             patched(self._runtime.parameters, "turns", self._group.size),
@@ -227,6 +234,8 @@ class Passes:
             return value
         ranks = self._model.runtime.group.size
         limits.add(sizes, call, request.position, not request.needs_padding, ranks)
+        if self._peak and isinstance(call, RecordedCall):
+            self._peak.after_forward(call)
         if is_measured and isinstance(call, RecordedCall):
             allocated = room.allocator_bytes(request.stream_device, "allocated") - allocated
             limits.add_memory(sizes, samples, call, allocated)
@@ -480,7 +489,10 @@ class Passes:
         with self._in_backward(dtype), self._keeping_gradients():
             with installed as (_, edits), self._dividing(graph.leaves):
                 streams.set_states(device, random_states)
-                with graph.watched.watching(self.is_own and self._has_hooks()) as changed:
+                with (
+                    graph.watched.watching(self.is_own and self._has_hooks()) as changed,
+                    peak.in_backward(self._peak, self.large if self.is_own else None),
+                ):
                     self._run_backward(loss, graph.leaves, only, is_last)
                 random_states = streams.get_states(device)
             results, tensors = self._send(None, edits)  # a checkpoint has assigned attributes again

@@ -26,6 +26,7 @@ from types import FrameType
 from typing import Any
 
 from seqsync import _packages, _patches
+from seqsync._packages import with_script_line
 from seqsync._patching import calling_first
 from seqsync.torch._internals import private_names
 from seqsync.torch._sharded import operand_log
@@ -94,7 +95,9 @@ def _stop(only_appends: bool, mode: str, file: Any = None) -> None:
         return
     call = phases.of_thread(phases.Phase.FORWARD)
     if call and call.rewind and not _is_for_a_cache(file):
-        call.obstacle = f"{source_line()} writes a file, and would do so in each turn"
+        call.obstacle = (
+            f"{with_script_line(source_line())} writes a file, and would do so in each turn"
+        )
         raise StoppedTurn(call.obstacle)
 
 

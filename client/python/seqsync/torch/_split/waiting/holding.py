@@ -16,6 +16,7 @@ from typing import Any
 import torch
 
 from seqsync import _patches
+from seqsync._packages import with_script_line
 from seqsync._patching import calling_first
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
@@ -49,7 +50,8 @@ def release(cause: str | None = None, is_due: Callable[[CallState], bool] = bool
     if phases.is_busy():
         return
     for call in filter(is_due, phases.of_process(Phase.HOLDING, Phase.RETURNED)):
-        place = "in the backward pass" if compat.in_backward() else f"at {source_line()}"
+        line = with_script_line(source_line())
+        place = "in the backward pass" if compat.in_backward() else f"at {line}"
         call.release(cause and f"{cause} {place}")
 
 
@@ -85,6 +87,7 @@ def _before_collective(arguments: tuple[object, ...]) -> None:
         return
     is_in_model = operand_log.active.log is not None or running.turn is None  # or in its helper
     if is_in_model and (line := collectives.line_of_script()):
+        line = with_script_line(line)
         _note_obstacle(call, f"the collective at {line} needs the batches of all ranks at once")
 
 
@@ -98,7 +101,7 @@ def rules_out_turns(name: str, need: str) -> bool:
     call = phases.of_thread(*phases.PASSES)
     if call is None:
         return False
-    text = f"{name} at {source_line()} {need}"
+    text = f"{name} at {with_script_line(source_line())} {need}"
     if compat.in_backward():
         raise UnsupportedError(
             f"{text}, but is in the backward pass of a turn; move it behind that"

@@ -33,6 +33,7 @@ WAIT_SECONDS = 5.0  # for a rank that shows no sign
 LONG_WAIT_SECONDS = 300.0  # likewise, if the call is unlikely to fit whole
 _POST_SECONDS = 0.012  # between two looks at this rank's counts
 _POST_SECONDS_IN_PASS = 0.25  # each look takes the GIL from the thread that runs the model
+_FOR_RANK_0_SECONDS = 0.5  # that another rank waits with a message
 _TIMEOUTS_MAX = 3  # in a row at one line, for a rank that has come there before
 _REMEMBERED = 64  # lines, and kinds of calls
 
@@ -201,6 +202,19 @@ class _Offers:
             self._can_offer = False
             return False
 
+    def is_first_with(self, message: str) -> bool:
+        """Returns whether no rank has had this `message` yet. Many logs show only rank 0's."""
+        if not self._can_offer:
+            return True
+        key = f"message/{zlib.crc32(message.encode(errors='replace'))}"
+        deadline = time.monotonic() + (_FOR_RANK_0_SECONDS if dist.get_rank() else 0)
+        try:
+            while time.monotonic() < deadline and not _store().add(key, 0):
+                time.sleep(_POST_SECONDS)
+            return bool(_store().add(key, 1) == 1)
+        except dist.DistError:
+            return True
+
     def are_equal(self, value: int) -> bool:
         """Returns whether all ranks pass the same `value`. It follows an accepted offer of all."""
         size = dist.get_world_size()
@@ -264,5 +278,6 @@ are_possible = _offers.are_possible
 note_start = _offers.note_start
 offer = _offers.offer
 has_been_long = _offers.has_been_long
+is_first_with = _offers.is_first_with
 are_equal = _offers.are_equal
 os.register_at_fork(after_in_child=_offers.after_fork)

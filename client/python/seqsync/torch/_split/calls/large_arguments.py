@@ -1,0 +1,93 @@
+"""Finds a training call whose arguments outweigh what a turn would save.
+
+    model(chunk, kv_cache=cache)    # a turn would split the chunk, and copy the whole cache
+
+Both routes give the same result. In doubt, the call gets a turn, which shows what that saves.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from torch import Tensor, nn
+
+from seqsync._messages import format_size
+from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.cost import TOKEN_ELEMENTS
+from seqsync.torch._split.calls import rule
+from seqsync.torch._split.model.watched import WatchedModel
+from seqsync.torch._split.short.demand import LOGIT_BYTES, layers_of
+from seqsync.torch._split.short.limits import FEATURE_BYTES, Limits
+
+_LEAST_BYTES = 32 << 20
+_CACHE_COPIES = 3  # for the turn, for a replay, and for the model's writes on their way back
+_NEAR = 1.5  # times the inputs of the measured turn, up to which its saving is scaled
+
+
+def why_whole(model: WatchedModel, module: nn.Module, inputs: Inputs) -> str | None:
+    """Returns None unless a turn is sure to raise the peak."""
+    tensors = tensors_of(inputs)
+    nbytes = _bytes_of(tensors.values())
+    if nbytes < _LEAST_BYTES or model.run.threshold() == 0:
+        return None
+    limits = model.short_calls.limits(module, True)
+    ranks = model.run.size()
+    if nbytes < _measured_saving(limits, tensors) and not _has_large_cache(
+        limits, module, inputs, ranks
+    ):
+        return None
+    size, name = max((_bytes_of(tensors_of([x]).values()), name) for name, x in inputs.items())
+    return (
+        "splitting it would copy more memory than it saves: "
+        f"its argument {name} has {format_size(size)}"
+    )
+
+
+def _measured_saving(limits: Limits, tensors: dict[str, Tensor]) -> float:
+    """Returns the most bytes that a turn may save, or infinity if none like it was measured."""
+    demand = limits.demand
+    sizes = {name: x.numel() for name, x in tensors.items() if x.numel()}
+    if demand is None or demand.footprint.is_partial or sizes.keys() - demand.sizes.keys():
+        return math.inf
+    growth = max(size / demand.sizes[name].elements for name, size in sizes.items())
+    if growth > _NEAR:
+        return math.inf
+    return max(growth, 1) ** 2 * demand.footprint.peak().in_one_process
+
+
+def _has_large_cache(limits: Limits, module: nn.Module, inputs: Inputs, ranks: int) -> bool:
+    """Estimates for a transformer without checkpoints, since even one turn may not fit."""
+    layers = len(layers_of(module))
+    caches = {name: x for name, x in inputs.items() if _is_state_of_layers(name, x, layers)}
+    others = tensors_of({name: x for name, x in inputs.items() if name not in caches})
+    if not (caches and others):
+        return False
+    tokens = max(map(_tokens_in, others.values()))
+    classes = max((x.out_features for x in module.modules() if isinstance(x, nn.Linear)), default=0)
+    of_token = max(layers, 1) * limits.transformer.width * FEATURE_BYTES + classes * LOGIT_BYTES
+    return _CACHE_COPIES * _bytes_of(tensors_of(caches).values()) > tokens * of_token * (
+        1 - 1 / ranks
+    )
+
+
+def _is_state_of_layers(name: str, x: object, layers: int) -> bool:
+    """A list of tensors may be one of samples, but keys and values come in pairs."""
+    if isinstance(x, list | tuple) and len(x) == layers > 1:
+        shapes = [[y.shape for y in tensors_of([entry]).values()] for entry in x]
+        if all(len(set(each)) < len(each) for each in shapes):
+            return True
+    return rule.is_cache(name, x)
+
+
+def _tokens_in(x: Tensor) -> float:
+    if x.ndim < 3:
+        return x.numel()
+    if x.ndim == 3:  # Its features come before or after the tokens.
+        return len(x) * max(x.shape[1:])
+    return x.numel() / TOKEN_ELEMENTS
+
+
+def _bytes_of(tensors: Iterable[Tensor]) -> int:
+    return sum(x.numel() * x.itemsize for x in tensors)

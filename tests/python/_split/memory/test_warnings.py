@@ -1,0 +1,54 @@
+"""A job prints each warning once, at a line of the user's."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+from launch_support import DEADLINE
+
+pytestmark = [pytest.mark.slow, pytest.mark.thorough]
+
+SCRIPT = """
+import logging, sys, torch
+from torch.utils.checkpoint import checkpoint
+sys.path.append("site-packages")
+import coordinator
+
+logging.basicConfig()
+torch.distributed.init_process_group("gloo")
+layers = (torch.nn.TransformerEncoderLayer(16, 2, 32, 0.0, batch_first=True) for _ in range(2))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
+for _ in range(2):
+    loss = model(torch.randn(1, 64, 16)).sum()
+    coordinator.wait()
+    loss.backward()
+    checkpoint(model, torch.randn(1, 64, 16), use_reentrant=False)
+if torch.distributed.get_rank():
+    with torch.autograd.forward_ad.dual_level():
+        model.module(torch.randn(1, 64, 16))
+torch.distributed.barrier()
+"""
+
+
+def test_warnings_of_all_ranks_and_of_one(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    (library := tmp_path / "site-packages").mkdir()
+    (library / "coordinator.py").write_text("import torch\ndef wait(): torch.distributed.barrier()")
+    command = sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"
+    done = subprocess.run(
+        [*command, "train.py"],
+        cwd=tmp_path,
+        env=os.environ | {"SEQSYNC_SPLIT": "2"},
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE,
+    )
+    log = done.stderr
+    assert done.returncode == 0, log
+    places = re.findall(r"(\w+\.py:\d+): SeqsyncWarning: a call of Sequential runs unsplit", log)
+    assert sorted(places) == ["train.py:15", "train.py:18"], log
+    assert "warn(" not in log, log
+    assert re.search(r"coordinator.py:2 \(called from \S*train.py:13\) comes between", log), log
+    assert "INFO:seqsync:seqsync: SEQSYNC_SPLIT=2 splits Sequential" in log, log

@@ -1,0 +1,101 @@
+"""A training call takes turns from its first step on, unless they would raise its peak."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from _models.test_explain import counts_activations
+from gpu.support import warned
+from gpu.test_turns_in_call import WITHOUT_VALUES, compare_on_gpus, join
+from turns.support import launch as launch
+from turns.support import set_variable
+
+from _split.support import PROBES, WIDTH, Job, Net, compare, error, expecting
+from _split.test_loops import needs_fsdp
+
+pytestmark = pytest.mark.slow
+
+CHUNK = 128
+OUTWEIGHS = "would copy more memory than it saves: its argument"
+
+
+def in_eval_mode(job):
+    """`compare` asserts that the tokens of its one step were split."""
+    model = job.wrap().eval()
+    job.train(model, lambda x, _: error(model(model(x)), x), steps=1)
+
+
+@needs_fsdp
+def test_a_sharded_model_in_eval_mode(launch):
+    launch(compare, 2, [("FSDP2", in_eval_mode)])
+
+
+class Streaming(Net):
+    def forward(self, x, memories, start):
+        x = self.first(x)
+        end = start + x.shape[1]
+        for block, (keys, values) in zip(self.blocks, memories, strict=True):
+            keys[:, start:end] = values[:, start:end] = x.detach()
+            x = block(x + F.scaled_dot_product_attention(x, keys[:, :end] * 1, values[:, :end] * 1))
+        return self.last(x)
+
+
+@expecting(whole=True, warning=f"{OUTWEIGHS} memories has 64.0 MiB")
+def rollout(job):
+    model = job.wrap(Streaming)
+    memories = [[torch.zeros(1, 1 << 18, WIDTH, device=job.device) for _ in "kv"] for _ in range(2)]
+    chunks = [model(job.batch(CHUNK), memories, i * CHUNK) for i in range(3)]
+    job.backward(torch.cat(chunks).square().mean(), model)
+    job.step(model)
+
+
+@pytest.mark.thorough
+def test_both_with_fsdp1(gpus, tmp_path):
+    gpus(compare_on_gpus, tmp_path, 2, [("FSDP1", in_eval_mode), ("FSDP1", rollout)])
+
+
+def peak_of_rollout():
+    torch.cuda.reset_peak_memory_stats()
+    rollout(Job("DDP", "cuda"))
+    return torch.cuda.max_memory_allocated()
+
+
+class Prefixed(Net):
+    def forward(self, x, past):
+        return super().forward(x + past[0][:, :1])
+
+
+def check_peaks(folder):
+    join(folder)
+    plain = peak_of_rollout()
+    set_variable(2)
+    with warned() as texts:
+        assert peak_of_rollout() <= 1.01 * plain
+    assert len(texts) == 1 and OUTWEIGHS in texts[0], texts
+
+    job = Job("DDP", "cuda")
+    PROBES.clear()
+    job.wrap(Prefixed)(job.batch(1 << 18), [job.batch(1 << 19)]).sum().backward()
+    assert PROBES["own tokens"] < 0.6 * PROBES["tokens"]  # since this turn saves more
+
+
+@pytest.mark.thorough
+def test_a_cache_raises_no_peak(gpus, tmp_path):
+    gpus(check_peaks, tmp_path, env=WITHOUT_VALUES)
+
+
+class WithTable(Net):
+    def forward(self, x, table):
+        return super().forward(x + table[0])
+
+
+@expecting(whole=True, warning=f"{OUTWEIGHS} table")
+def large_table(job):
+    model = job.wrap(WithTable)
+    table = torch.ones(1 << 19, WIDTH)
+    job.train(model, lambda x, _: error(model(x, table), x), steps=2)
+
+
+@counts_activations
+def test_any_large_argument_is_known_after_one_turn(launch):
+    for _, ((split, _, texts),) in launch(compare, 2, [("DDP", large_table)]):
+        assert split["passes"] == 3 + 1 and len(texts) == 1
