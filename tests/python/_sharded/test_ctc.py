@@ -200,6 +200,27 @@ def other_uses(job):
     job.train(model, lambda _, i: model(batch_of(job, 3), uses[i]), steps=len(uses))
 
 
+def without_impossible_samples(job):
+    """FunASR and ESPnet call the loss's node to find samples whose gradient is not finite."""
+
+    def finish(logits):
+        scores = transposed_first(logits)
+        rest = PADDED, *torch.tensor([FRAMES, LABELS])
+        losses = F.ctc_loss(scores, *rest, reduction="none")
+        kept = losses.grad_fn(torch.ones_like(losses)).sum([0, 2]).isfinite()
+        assert kept.tolist() == [True, True, True, False]
+        return logits, F.ctc_loss(scores[:, kept, :], *(x[kept] for x in rest))
+
+    def step(_, number):
+        x = batch_of(job, 4)
+        logits, loss = finish(model(x, lambda y: y)) if number else model(x, finish)
+        assert_deferred(logits)
+        return loss
+
+    model = job.wrap(Recognizer)
+    job.train(model, step, steps=2)
+
+
 @expecting(whole=True)
 def beside_a_short_batch(job):
     def step(_, number):
@@ -218,7 +239,8 @@ def test_training_equals_the_plain_run(launch):
     spellings = transposed_first, transposed_last, sliced, not_normalized, computed
     loops = [functools.partial(in_each_place, x, 3) for x in spellings]
     loops.append(functools.partial(in_each_place, sliced, 1))
-    launch(compare, 2, [("DDP", x) for x in (*loops, other_uses, beside_a_short_batch)])
+    loops += other_uses, without_impossible_samples, beside_a_short_batch
+    launch(compare, 2, [("DDP", loop) for loop in loops])
 
 
 @expecting(tolerance=2**-7)  # one step of bfloat16
