@@ -24,4 +24,5 @@ RECIPES = {
     "wan": Recipe("wan", "latent frames", 16, 40),
     "hunyuan": Recipe("hunyuan", "latent frames", 32, 60, (3, 6)),
     "speech": Recipe("speech", "seconds", 1200, 24),
+    "ctc": Recipe("ctc", "seconds", 3600, 70),
 }

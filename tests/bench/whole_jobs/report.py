@@ -17,6 +17,7 @@ LENGTHS_REACHED = {
     "zero3": {2: 4.8, 8: 8.0},
     "qwen3-vl": {2: 7.0, 8: 8.4},
     "qwen2.5-vl": {2: 4.1, 8: 13.5},
+    "ctc": {2: 7.0, 8: 10.4},
     "dpo": {8: 6.4},  # which misses the goal
 }
 LENGTH_SPREAD = 0.1  # since those figures are ratios of rounded lengths

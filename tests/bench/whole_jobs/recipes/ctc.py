@@ -1,0 +1,78 @@
+"""A loop trains a CTC recognizer with the sizes of SenseVoice-Small under DDP.
+
+It has 25,055 classes, and PyTorch's own encoder layers. The length is in seconds.
+"""
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from whole_jobs.recipes import common
+
+FEATURES = 560
+WIDTH = 512
+CLASSES = 25055
+FRAME_MILLISECONDS = 60
+LABELS = 200  # at any length, since the extrapolation needs a peak that grows linearly
+
+
+class Recognizer(nn.Module):
+    def __init__(self, layers):
+        super().__init__()
+        self.first = nn.Linear(FEATURES, WIDTH)
+        self.layers = nn.ModuleList(
+            nn.TransformerEncoderLayer(WIDTH, 4, dropout=0.0, batch_first=True, norm_first=True)
+            for _ in range(layers)
+        )
+        self.head = nn.Linear(WIDTH, CLASSES)
+        self.criterion = nn.CTCLoss(zero_infinity=True)
+
+    def forward(self, features, labels):
+        """Returns the loss, and the best class of each frame for an error rate."""
+        x = self.first(features)
+        for layer in self.layers:
+            x = checkpoint(layer, x, use_reentrant=False)
+        logits = self.head(x)
+        scores = logits.transpose(0, 1).log_softmax(2)
+        return self.criterion(scores, labels, [len(scores)], [LABELS]), logits.argmax(2)
+
+
+def loss_of_next_batch(model, seconds):
+    features = torch.randn(1, 1000 * seconds // FRAME_MILLISECONDS, FEATURES, device="cuda")
+    with torch.autocast("cuda", torch.bfloat16):
+        loss, _ = model(features, torch.randint(1, CLASSES, (1, LABELS), device="cuda"))
+    return loss
+
+
+def main():
+    options = common.start(__doc__)
+    dist.init_process_group("nccl", device_id=common.device())
+    with common.on_gpu(torch.float32):
+        recognizer = Recognizer(options.layers)
+    model = nn.parallel.DistributedDataParallel(recognizer)
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-5)
+    torch.manual_seed(common.rank())
+    common.log.watch(recognizer)
+    common.log.end_phase("load")
+
+    for step, length in enumerate(common.own_lengths(options)):
+        loss_of_next_batch(model, length).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        common.log.end_phase(f"step {step + 1}")
+        if (step + 1) % common.validation_steps(options) == 0:
+            model.eval()
+            with torch.no_grad():
+                dist.all_reduce(loss_of_next_batch(model, common.own_lengths(options, True)[step]))
+            model.train()
+            common.log.end_phase("validate")
+
+    if common.rank() == 0:
+        torch.save(recognizer.state_dict(), "last.pt")
+    common.log.end_phase("save")
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
