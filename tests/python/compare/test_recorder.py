@@ -1,6 +1,8 @@
 """The probe of seqsync-compare records the steps of a rank, here without the command."""
 
 import os
+import sys
+import types
 
 import pytest
 import torch
@@ -10,6 +12,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.utils.data import DataLoader
 from turns.support import launch as launch
 
+from seqsync.compare.probe._names import TensorNames
 from seqsync.compare.probe.recorder import StepRecorder
 from seqsync.compare.records import ProbeRequest, read_all
 
@@ -50,6 +53,28 @@ def test_a_step_has_its_batch_and_its_norm(record):
 
     rank, norms = record(script)
     assert [(step.batches, *step.norms) for step in rank.steps] == [(1, x) for x in norms]
+
+
+def test_a_weight_that_was_frozen_in_the_first_update_is_named():
+    names = TensorNames()
+    model = nn.ModuleDict({"generator": nn.PReLU(), "critic": nn.PReLU()})
+    for name, weight in model.requires_grad_(False).named_parameters():
+        assert [x.name for x in names.gradients([weight.requires_grad_()])] == [name]
+
+
+def test_a_master_copy_of_colossalai_has_the_name_of_its_weight(monkeypatch):
+    model = nn.Linear(4, 4)
+    shard = model.bias.detach()[:2].clone()
+
+    class OptimizerWrapper:
+        def get_master_to_working_map(self):
+            return {id(shard): model.bias}
+
+    stand_in = types.SimpleNamespace(OptimizerWrapper=OptimizerWrapper)
+    monkeypatch.setitem(sys.modules, "colossalai.interface", stand_in)
+    _optimizer = OptimizerWrapper()
+    found = TensorNames().gradients([shard, torch.ones(2)])
+    assert [x.name for x in found] == ["bias", "tensor 2 of the optimizer"]
 
 
 def test_the_norm_of_fsdp1_is_recorded(record):

@@ -152,7 +152,21 @@ def test_a_whole_head_is_not_blamed_for_the_peak_beside_a_split_model(shares, is
     record.peak_bytes *= 2
     record.models = [SplitModel("Linear", True, 6, 0, 1.0, x, [], False) for x in shares]
     reason = report.as_json(judge(*runs), runs, "2")["reason"]
-    assert ("keeps 100% of the activations of Linear" in reason) == is_blamed
+    assert ("few or none of the activations of Linear" in reason) == is_blamed
+
+
+def test_no_second_share_contradicts_that_of_a_warning():
+    runs = [run(), run(in_model(activation_share=1.33))]
+    runs[1].ranks[0].peak_bytes *= 2
+    runs[1].output = "SeqsyncWarning: a rank keeps 124%"
+    text = report.text(judge(*runs), runs)
+    assert "124%" in text and "133%" not in text
+    assert report.as_json(judge(*runs), runs, "2")["models"][0]["activation_share"] == 1.33
+
+
+def test_the_table_says_how_many_steps_were_timed():
+    runs = [run(), run()]
+    assert "time of a step (2 timed)" in report.text(judge(*runs), runs)
 
 
 def test_auto_has_the_batches_of_all_ranks_and_their_lowest_limit():

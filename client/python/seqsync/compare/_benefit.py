@@ -68,7 +68,7 @@ def _cause(plain: RankRecord, split: RankRecord) -> str:
     shares = [(x.activation_share or 0, x.name) for x in split.models if x.is_trained]
     share, name = min(shares, default=(0, ""))
     if share > _NOTABLE_RATIO:
-        return f"A rank keeps {share:.0%} of the activations of {name}"
+        return f"Splitting saves few or none of the activations of {name}"
     whole = sum(model.whole_batches for model in split.models)
     return (
         f"It is reached {split.peak_phase}. When the backward pass begins, the split run holds "

@@ -184,8 +184,6 @@ def _split_lines(split: CommandRun) -> Iterator[str]:
             line = f"{model.name}: {model.split_batches} batches without gradients were split"
         if model.split_batches:
             line += f", with {model.flops_share:.0%} of the FLOPs"
-        if model.split_batches and model.activation_share is not None:
-            line += f"; a rank keeps {model.activation_share:.0%} of the activations"
         yield line
     for warning in dict.fromkeys(re.findall(r"SeqsyncWarning: (.*)", split.output)):
         yield from textwrap.wrap(f"warning: {warning}", _WIDTH, subsequent_indent="  ")

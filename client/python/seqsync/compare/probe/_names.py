@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -29,6 +30,8 @@ class TensorNames:
         self._namesakes: dict[str, list[int]] = defaultdict(list)  # in several trained models
 
     def gradients(self, trained: list[Tensor]) -> Iterator[Gradient]:
+        if unknown := {id(x): "" for x in trained if id(x) not in self._names}:
+            self._names = unknown | _names_in_process() | self._names
         for index, tensor in enumerate(trained):
             gradient = tensor.grad
             pieces = list(_pieces_of(tensor, self.engine)) if self.engine else []
@@ -40,7 +43,6 @@ class TensorNames:
                 yield Gradient(self._name(tensor, index), local.numel(), gradient)
 
     def _name(self, weight: Tensor, index: int) -> str:
-        self._names = self._names or _names_in_process()
         if not (name := self._names.get(id(weight))):
             return f"tensor {index + 1} of the optimizer"
         namesakes = self._namesakes[name]
@@ -53,16 +55,26 @@ class TensorNames:
 def _names_in_process() -> dict[int, str]:
     """Searches all modules, since an optimizer does not know to which ones its tensors belong.
 
-    It misses modules that are built after the first step, or that `gc.freeze()` hides. Their
-    weights are still compared, since the runs' tensors are paired by their places. Without its
+    It misses a script's own copies of weights, and modules that `gc.freeze()` hides. Those
+    tensors are still compared, since the runs' tensors are paired by their places. Without its
     name, a bias gets no allowance for the rounding errors of its layer.
     """
-    modules = [x for x in gc.get_objects() if issubclass(type(x), nn.Module)]
+    objects = gc.get_objects()
+    modules = [x for x in objects if issubclass(type(x), nn.Module)]
     modules = [x for x in modules if "training" in vars(x)]  # Others have failed in `__init__`.
     inner = {id(child) for module in modules for child in nn.Module.children(module)}
     models = [dict(_weights_in(x)) for x in modules if id(x) not in inner]
     models.sort(key=len)  # A shared weight gets its name in the largest model.
-    return {id(weight): name for weights in models for name, weight in weights.items()}
+    names = {id(weight): name for weights in models for name, weight in weights.items()}
+    return {copy: names.get(id(weight), "") for copy, weight in _master_copies(objects)} | names
+
+
+def _master_copies(objects: list[Any]) -> Iterator[tuple[int, Tensor]]:
+    """Yields the `id` of each copy that an optimizer of ColossalAI trains, and its weight."""
+    if interface := sys.modules.get("colossalai.interface"):
+        for x in objects:
+            if issubclass(type(x), interface.OptimizerWrapper):
+                yield from (getattr(x, "get_master_to_working_map", dict)() or {}).items()
 
 
 def _weights_in(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
