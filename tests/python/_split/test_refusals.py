@@ -284,6 +284,30 @@ def test_an_error_names_the_owner_of_the_batch(launch, has_loop):
     assert all("the batch of rank 1" in text for text in launch(_with_bad_token, has_loop))
 
 
+class Branching(Net):
+    def run_block(self, block, x):
+        values = x.double() if hidden()["has_room"] else x
+        return block(values.sort(1).values.float())
+
+
+def _with_own_branch():
+    set_variable(2)
+    job = Job("DDP")
+    model = job.wrap(Branching)
+    HIDDEN["has_room"] = False
+    model(job.batch()).mean().backward()
+    HIDDEN["has_room"] = dist.get_rank() == 0
+    with pytest.raises(seqsync.Error) as raised:
+        model(job.batch()).mean().backward()
+    return "".join(traceback.format_exception_only(raised.value))
+
+
+@pytest.mark.thorough
+def test_an_error_names_the_causes_of_different_branches(launch):
+    for text in launch(_with_own_branch):
+        assert "does not branch on a value of its own process" in text, text
+
+
 def _wait_in_a_store():
     os.environ["SEQSYNC_STEP_TIMEOUT"] = "2s"
     set_variable(2)

@@ -14,6 +14,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from seqsync._messages import SAME_CALLS
 from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
@@ -64,6 +65,11 @@ def naming_owner(group: Group, owner: int) -> Iterator[None]:
     except Exception as error:
         rank = group.transport.first_rank + owner
         note = f"seqsync: the ranks of this group were computing the batch of rank {rank}"
+        if isinstance(error, Error) and SAME_CALLS in str(error):
+            note += (
+                "; check that the model does not branch on a value of its own process, such as "
+                "the rank, the time or torch.cuda.memory_allocated()"
+            )
         error_notes.replace(error, note)
         if turn := running.turn:
             error_notes.set_turn(error, FailedTurn(rank, id(turn.module), turn.is_split))
