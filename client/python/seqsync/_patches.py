@@ -198,6 +198,11 @@ fabric_setup = Patch(
 freezing = Patch(
     _TRAINING, "torch.nn:Module.eval Module.requires_grad_", "Finds a teacher that is built late."
 )
+vae_methods = Patch(
+    _TRAINING,
+    "diffusers.models.autoencoders.*:*.encode *.decode",
+    "Offers these calls of a video VAE, which bypass its `forward`.",
+)
 module_pickling = Patch(
     _MODEL,
     "torch.nn:Module.__reduce_ex__ Parameter.__reduce_ex__",
@@ -300,6 +305,9 @@ def global_hook_warning(has_other_hooks: Callable[[], bool]) -> None:
 
 # Tensors and autograd
 
+meshgrid = Patch(
+    _TURNS, "torch:meshgrid", "Shards the dense mask of a video VAE, such as HunyuanVideo's."
+)
 function_apply = Patch(
     _FIRST_CALL,
     "torch.autograd:Function.apply",

@@ -12,6 +12,7 @@ A call passes through these files in order:
     large_arguments.py  says whether a turn would copy more than it saves
     beginning.py    has the ranks agree on the call, and on the order of its turns
 
+autoencoders.py takes the place of entry.py for `encode` and `decode` of a video VAE.
 script_backward.py then finds out what the script's backward pass wants of each call.
 
 The others adapt PyTorch to a watched model:

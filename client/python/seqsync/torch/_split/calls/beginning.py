@@ -21,7 +21,7 @@ from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split.backward import weight_hooks
-from seqsync.torch._split.calls import fitting, large_arguments
+from seqsync.torch._split.calls import fitting, large_arguments, rule
 from seqsync.torch._split.calls.rule import TrainerStep
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.failures import Retry
@@ -207,7 +207,7 @@ def _agree(
     if not retry:  # The other groups have made this check with the first attempt, and have gone on.
         _check_threads(model, saved, is_second_attempt=any(x.has_result for x in summaries))
     saved.needs_padding = not (step and step.reads_only_loss)
-    saved.limits = limits
+    saved.limits = None if rule.thread.vae_call else limits
     saved.kind = kind
     saved.position = fitting.position_of_call(model)
     return _in_turns(state, model, saved, plan, summaries, retry)
@@ -279,6 +279,9 @@ def _needs_of_backward(
 
 def _check_weights(model: WatchedModel, saved: request.Request, are_some_skipped: bool) -> None:
     """Raises unless turns can use the weights of the call. Collective."""
+    vae_call = rule.thread.vae_call
+    if vae_call and vae_call.is_grad_enabled and (saved.differentiable or saved.trainable()):
+        raise UnsupportedError(rule.TRAINS_BESIDE_VAE)
     if model.is_found:
         used = set(map(id, saved.weights()))
         trained = set(map(id, saved.trainable())) if saved.has_gradients else set()

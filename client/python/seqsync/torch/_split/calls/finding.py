@@ -7,6 +7,7 @@ offering, so a text encoder with short prompts is never changed.
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import torch
@@ -23,7 +24,7 @@ from seqsync.torch._models.batch_loop.adapter import process
 from seqsync.torch._models.module_tree import has_stack, is_stack
 from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import parts, rule, watching
+from seqsync.torch._split.calls import autoencoders, parts, rule, watching
 from seqsync.torch._split.memory import holders, note
 from seqsync.torch._split.model.watched import MARK
 from seqsync.torch._split.model.wrapped import VariableState
@@ -49,6 +50,8 @@ def look_at(built: list[nn.Module], run: VariableState) -> None:
             if _may_be_model(module):
                 _candidates[module] = None
                 _patches.module_calls(type(module), _checked_call)
+            if autoencoders.is_video_vae(module):
+                _check_vae_methods(type(module))
 
 
 @compat.never_begins_graph
@@ -102,6 +105,34 @@ def _watch_if_long(module: nn.Module, args: Args, kwargs: Kwargs) -> bool:
         return False
     watching.watch_found(module, _runs[0])
     return True
+
+
+@functools.cache
+def _check_vae_methods(kind: type) -> None:
+    checks = (functools.partial(_checked_vae_method, part) for part in autoencoders.PARTS)
+    _patches.vae_methods.wrap(*checks, of=kind)
+
+
+@compat.never_begins_graph
+def _checked_vae_method(
+    part: str, original: Method, vae: nn.Module, /, *args: Any, **kwargs: Any
+) -> object:
+    """Takes the place of `encode` or `decode`, which runs that `part` of the VAE."""
+    if torch.compiler.is_dynamo_compiling() or not _watch_vae(vae, args, kwargs):
+        return original(vae, *args, **kwargs)
+    return autoencoders.offer(vae, getattr(vae, part), original, args, kwargs)
+
+
+@compat.outside_graphs
+def _watch_vae(vae: nn.Module, args: Args, kwargs: Kwargs) -> bool:
+    """Returns whether a call of `encode` or `decode` is to be offered."""
+    if rule.is_inside_call() or phases.is_in_backward() or not rule.can_offer(_runs[0]):
+        return False
+    if rule.is_traced() or not autoencoders.may_take_turns(vae, args, kwargs):
+        return False
+    if _is_candidate(vae) and watching.is_new(vae) and not _is_split_by_script(vae):
+        watching.watch_found(vae, _runs[0])
+    return bool(vars(vae).get(MARK))
 
 
 def _is_split_by_script(module: nn.Module) -> bool:

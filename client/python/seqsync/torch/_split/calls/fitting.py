@@ -17,6 +17,7 @@ from seqsync._messages import format_size
 from seqsync.torch._core import streams
 from seqsync.torch._internals import tree
 from seqsync.torch._split import phases
+from seqsync.torch._split.calls import rule
 from seqsync.torch._split.memory import holders
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
@@ -53,6 +54,11 @@ def fit(
     model: WatchedModel, module: nn.Module, sizes: Sizes, samples: int, is_in_trainer: bool
 ) -> Fit:
     """Predicts the tokens of a call, and decides where it fits."""
+    if call := rule.thread.vae_call:  # It has no tokens to compare with a threshold.
+        if math.isinf(call.nbytes) or model.adapter is None or model.run.threshold() == 0:
+            return Fit(math.inf, False)
+        allowed, harmless = _room_without_gradients(model)
+        return Fit(math.inf, call.nbytes <= max(allowed, 0), may_fail=call.nbytes > harmless)
     found = _without_threshold(model, module, sizes, samples, is_in_trainer)
     tokens = found.tokens
     threshold = model.run.threshold()
@@ -137,19 +143,25 @@ def _without_gradients(
     # After a turn, such attributes wait on the host. A whole call would leave them on the GPU.
     if limits is None or model.has_large_attributes:
         return Fit(tokens, False)
+    allowed, harmless = _room_without_gradients(model)
+    needed, defers = max(
+        _bytes_of_whole(model, module, limits, samples, limits.equivalent(sizes, tokens), allowed)
+        for _ in limits.measured_kinds()
+        if math.isfinite(limits.equivalent(sizes, tokens))  # or that kind lacks one of its inputs
+    )
+    return Fit(tokens, needed <= allowed, defers, may_fail=needed > harmless)
+
+
+def _room_without_gradients(model: WatchedModel) -> tuple[float, float]:
+    """Returns the most bytes of a whole call, and those above which it gets a second attempt."""
     device = _device_of(model)
     is_on_gpu = device.type == "cuda"
     free = room.free_bytes(device) if is_on_gpu or model.run.is_auto else math.inf
     allowed = _USABLE * free
     if not model.run.is_auto:
         allowed = min(allowed, _below_training_peak(device))
-    needed, defers = max(
-        _bytes_of_whole(model, module, limits, samples, limits.equivalent(sizes, tokens), allowed)
-        for _ in limits.measured_kinds()
-        if math.isfinite(limits.equivalent(sizes, tokens))  # or that kind lacks one of its inputs
-    )
-    may_fail = is_on_gpu and needed > _HARMLESS * free and model.failures.can_restart()
-    return Fit(tokens, needed <= allowed, defers, may_fail)
+    can_repeat = is_on_gpu and model.failures.can_restart()
+    return allowed, _HARMLESS * free if can_repeat else math.inf
 
 
 def _below_training_peak(device: torch.device) -> float:

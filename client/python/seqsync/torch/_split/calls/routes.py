@@ -113,6 +113,7 @@ class _Route:
         self._is_layer = self._module in self._model.layers
         self._step = rule.thread.step
         self._trains_in_eval_mode = False  # as it seems, before the first backward pass
+        self._offered = rule.thread.vae_call.part if rule.thread.vae_call else self._module
         self._name = type(self._module).__name__
         self._whole: note.Situation | None = None  # says why the call has no turn
 
@@ -231,10 +232,10 @@ class _Route:
         needs_turns = self._step is not None or self._has_gradients or not self._surely_fits()
         if self._step:
             seconds = max(compat.group_timeouts(), default=offers.LONG_WAIT_SECONDS)
-            result = model.meetings.offer(self._module, needs_turns, seconds)
+            result = model.meetings.offer(self._offered, needs_turns, seconds)
         else:
             seconds = offers.LONG_WAIT_SECONDS if self._seems_to_train() else offers.WAIT_SECONDS
-            result = model.meetings.offer(self._module, needs_turns, seconds, source_line())
+            result = model.meetings.offer(self._offered, needs_turns, seconds, source_line())
         if result.needs_turns:
             return (yield from self._run_accepted())
         self._whole = note.short_call(self._name, model)
@@ -282,7 +283,7 @@ class _Route:
             if writes is None or saved.unsaved_writes(self._inputs) != writes:
                 raise
             failures.free_activations(error)
-            if self._model.meetings.offer(self._module, True, offers.LONG_WAIT_SECONDS).why_alone:
+            if self._model.meetings.offer(self._offered, True, offers.LONG_WAIT_SECONDS).why_alone:
                 raise
         saved.restore()
         with torch.inference_mode():
@@ -299,7 +300,7 @@ class _Route:
         """Follows a whole call, and gives a turn to each rank that has run out of memory in it."""
         if self._state.was_too_large:
             return
-        if self._model.meetings.offer(self._module, False, offers.LONG_WAIT_SECONDS).needs_turns:
+        if self._model.meetings.offer(self._offered, False, offers.LONG_WAIT_SECONDS).needs_turns:
             self._state.has_result = True
             self._state.move_to(Phase.NEW)
             with contextlib.suppress(ObstacleError, failures.OtherBatchFailed):
@@ -443,6 +444,8 @@ class _Route:
         model = self._model
         # A turn inside a module that gathers its weights would have to gather them again.
         if inside is Inside.NOTHING or compat.is_fsdp(self._module):
+            return False
+        if rule.thread.vae_call:  # whose layers run for each few frames, and share a cache
             return False
         if inside is Inside.BACKBONES:
             return True

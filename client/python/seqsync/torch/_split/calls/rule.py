@@ -38,6 +38,7 @@ from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.waiting import offers
 
 IN_EVAL_MODE = "it is in eval mode"
+TRAINS_BESIDE_VAE = "it is outside torch.no_grad(), and can reach a tensor that needs a gradient"
 
 
 class TrainerStep(NamedTuple):
@@ -48,8 +49,17 @@ class TrainerStep(NamedTuple):
     generates: bool = False  # its calls grow beyond their inputs, so each gets a turn
 
 
+class VaeCall(NamedTuple):
+    """Describes a call of `encode` or `decode`. See autoencoders.py."""
+
+    part: nn.Module  # which names its offer, so that the two methods never meet
+    nbytes: float  # that it needs at most if it runs whole, or 0 if a turn would save nothing
+    is_grad_enabled: bool  # in the script, which then relies on frozen weights
+
+
 class _Thread(threading.local):
     step: TrainerStep | None = None
+    vae_call: VaeCall | None = None
 
 
 thread = _Thread()
@@ -122,7 +132,7 @@ def _trainable_beside(module: nn.Module) -> list[nn.Module]:
 
 def is_worth_offering(model: WatchedModel | None, module: nn.Module, inputs: Inputs) -> bool:
     """Returns whether this rank's call, or that of another rank at the same line, may be long."""
-    if thread.step:
+    if thread.step or thread.vae_call:
         return inputs.get("past_key_values") is None
     if not has_long_input(inputs) or _has_cache(inputs):
         return False

@@ -49,8 +49,9 @@ class Situation(NamedTuple):
 
 _OUTSIDE = Situation(
     "has not split this code, which is outside the model calls that it splits, as a loss, "
-    "vae.encode, generate and the optimizer's step are",
-    "Run this code on smaller pieces. For a VAE, enable its tiling or cache the latents. A loss "
+    "generate and the optimizer's step are",
+    "Run this code on smaller pieces. Of VAEs, only diffusers' own for video are split, if they "
+    "are frozen and on the GPU; for another, enable its tiling or cache the latents. A loss "
     "inside the model's forward method would be split.",
 )
 

@@ -2,6 +2,7 @@
 
     tokens.py     how many tokens a call will have, from the shapes of its inputs
     demand.py     how much memory they need
+    clips.py      how much a video VAE needs
     room.py       how much is free
     limits.py     how many fit whole
     awaiting.py   how many earlier ones still hold their activations

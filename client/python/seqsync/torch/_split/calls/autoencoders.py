@@ -1,0 +1,138 @@
+"""Offers `encode` and `decode` of a video VAE of diffusers, which bypass its `forward`.
+
+Such a method calls the encoder or the decoder for each few frames. A turn runs all of it as one
+split call, so the caches of frames stay sharded.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from seqsync import _patches
+from seqsync._patching import patched
+from seqsync.errors import UnsupportedError
+from seqsync.torch._core import streams
+from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat, tree
+from seqsync.torch._models import adapter, wrap
+from seqsync.torch._models.arguments import Inputs, as_arguments
+from seqsync.torch._models.hooks import count_hooks
+from seqsync.torch._models.module_tree import is_trainable
+from seqsync.torch._models.record import RecordedCall
+from seqsync.torch._models.sending.packing import pack
+from seqsync.torch._models.unsplit_call import has_graph
+from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
+from seqsync.torch._sharded.call import is_bypassed, running
+from seqsync.torch._sharded.tensor import from_local, to_local
+from seqsync.torch._split.calls import rule
+from seqsync.torch._split.calls.routes import route
+from seqsync.torch._split.model.watched import MARK, WatchedModel
+from seqsync.torch._split.short.clips import Clip, MeasuredClips
+
+PARTS = "encoder", "decoder"  # the modules that `encode` and `decode` run
+
+_measured: weakref.WeakKeyDictionary[nn.Module, MeasuredClips] = weakref.WeakKeyDictionary()
+
+
+def is_video_vae(module: nn.Module) -> bool:
+    """Returns False for a subclass of the script, whose methods may do anything."""
+    if not type(module).__module__.startswith("diffusers.models.autoencoders."):
+        return False
+    if not all(hasattr(module, name) for name in ("encode", "decode", *PARTS)):
+        return False
+    return any(isinstance(x, nn.Conv3d) for x in module.modules())
+
+
+def may_take_turns(vae: nn.Module, args: Args, kwargs: Kwargs) -> bool:
+    """Returns whether a call has a clip on this rank's device, and seems to need no gradient."""
+    inputs = _named(args, kwargs)
+    x = _clip_in(inputs)
+    if x is None or x.is_meta or x.device != streams.device_of(x.device) or not is_video_vae(vae):
+        return False
+    if any(p.device != x.device for p in tree.parameters(vae)):  # a hook is going to move them
+        return False
+    if not torch.is_grad_enabled():
+        return True
+    return not (is_trainable(vae) or has_graph(inputs) or count_hooks(vae, with_parameters=False))
+
+
+@compat.outside_graphs
+def offer(vae: nn.Module, part: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> object:
+    """Runs a `method` of a watched VAE as a call without gradients."""
+    model: WatchedModel = vars(vae)[MARK]
+    module = model.module if vars(model.module) is vars(vae) else vae  # see twins.py
+    reference = weakref.ref(vae)  # which a kept turn must not keep alive
+    clips = _measured.setdefault(part, MeasuredClips())
+
+    def run(is_grad_enabled: bool, positional: int, **inputs: Any) -> object:
+        args, kwargs = as_arguments(inputs, positional)
+        with torch.set_grad_enabled(is_grad_enabled):
+            return method(reference(), *args, **kwargs)
+
+    def run_without_graph(**inputs: Any) -> object:
+        with _patches.meshgrid.wrapped(_sharded_grids):
+            result = run(**inputs)
+        if any(x.requires_grad for x in pack(result, "its result").tensors):
+            raise UnsupportedError(rule.TRAINS_BESIDE_VAE)
+        return result
+
+    def run_turn(**inputs: Any) -> object:
+        assert model.adapter
+        clip = _describe(module, inputs)
+        earlier = model.adapter.latest
+        with patched(model.adapter.record, "must_measure", clip not in clips):
+            result = wrap.run(adapter.enter, module, run_without_graph, **inputs)
+        call = model.adapter.latest
+        if call is not earlier and isinstance(call, RecordedCall) and call.footprint:
+            whole = call.footprint.whole
+            clips.add(clip, whole.peak + whole.largest_tensor)  # which a kernel may copy
+        return result
+
+    def enter(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+        return (yield from route(module, run_turn, args, kwargs))
+
+    inputs = _named(args, kwargs)
+    inputs.update(is_grad_enabled=torch.is_grad_enabled(), positional=len(args))
+    nbytes = clips.predict(_describe(module, inputs))
+    copied = sum(x.nbytes for x in tensors_of(inputs).values())
+    if nbytes / model.run.size() + copied > nbytes:  # With small tiles, a turn needs more.
+        nbytes = 0
+    call = rule.VaeCall(part, nbytes, torch.is_grad_enabled())
+    with torch.no_grad(), patched(rule.thread, "vae_call", call):
+        return wrap.run(enter, module, run, **inputs)
+
+
+def _sharded_grids(original: Method, *args: Any, **kwargs: Any) -> object:
+    """Gives each rank some rows of a grid of indices, and so of the mask that follows from it."""
+    grids: Any = original(*args, **kwargs)
+    if torch.compiler.is_dynamo_compiling() or (call := running.call) is None or is_bypassed():
+        return grids
+    if len(grids) != 2 or any(type(x) is not Tensor or x.is_floating_point() for x in grids):
+        return grids
+    rows = call.blocks(len(grids[0]))
+    return tuple(from_local(call, to_local(x, (0,), rows), (0,), rows) for x in grids)
+
+
+def _named(args: Args, kwargs: Kwargs) -> Inputs:
+    """Names all arguments, which would otherwise be taken for those of `forward`."""
+    return {f"argument {i}": x for i, x in enumerate(args)} | kwargs
+
+
+def _clip_in(inputs: Inputs) -> Tensor | None:
+    tensors = (x for x in inputs.values() if isinstance(x, Tensor))
+    return next((x for x in tensors if x.ndim == 5 and x.numel()), None)
+
+
+def _describe(vae: nn.Module, inputs: Inputs) -> Clip:
+    x = _clip_in(inputs)
+    assert x is not None
+    samples, _, frames, height, width = x.shape
+    # The public flags and numbers choose tiles, slices and the frames of a chunk.
+    numbers = ((name, value) for name, value in vars(vae).items() if isinstance(value, int))
+    settings = frozenset((name, value) for name, value in numbers if not name.startswith("_"))
+    kind = settings, x.dtype, torch.is_autocast_enabled(x.device.type)
+    return Clip(kind, (samples, frames, height * width))
