@@ -100,9 +100,10 @@ def shapes_and_options(name, job):
     vae.enable_slicing()
     with turns(4), torch.inference_mode():
         round_trip(job, vae, clip(job, frames=1, samples=2) if job.rank else clip(job))
-    if job.rank:
-        strides = {"tile_sample_stride_height": 32, "tile_sample_stride_width": 40}
-        vae.enable_tiling(48, 48, **{} if name == "CogVideoX" else strides)
+    if job.rank and name == "CogVideoX":
+        vae.enable_tiling(48, 40)
+    elif job.rank:
+        vae.enable_tiling(48, 48, tile_sample_stride_height=32, tile_sample_stride_width=40)
     with turns(4), torch.no_grad():
         round_trip(job, vae, clip(job))
 
@@ -174,6 +175,20 @@ def moved_copied_and_deleted(job):
 
 def test_it_may_be_moved_copied_saved_and_deleted(gpus, tmp_path):
     assert gpus(compare_on_gpus, tmp_path, moved_copied_and_deleted, workers=2) == [[], []]
+
+
+def compiled(job):
+    vae = frozen_vae(job)
+    job.wrap()
+    with turns(2):
+        encode(job, vae, clip(job, frames=1))
+    vae.encode = torch.compile(vae.encode, backend="eager", fullgraph=True)
+    with turns(0):
+        encode(job, vae, clip(job, frames=1))
+
+
+def test_a_compiled_method_keeps_its_full_graph(launch):
+    assert launch(compare, compiled) == [[], []]
 
 
 def sample(vae):
