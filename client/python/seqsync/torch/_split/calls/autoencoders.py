@@ -83,11 +83,11 @@ def offer(vae: nn.Module, part: nn.Module, method: Method, args: Args, kwargs: K
     def run_turn(**inputs: Any) -> object:
         assert model.adapter
         clip = _describe(module, inputs)
-        earlier = model.adapter.latest
+        is_split = not model.adapter.suspended  # or it runs whole, beside the turns of others
         with patched(model.adapter.record, "must_measure", clip not in clips):
             result = wrap.run(adapter.enter, module, run_without_graph, **inputs)
         call = model.adapter.latest
-        if call is not earlier and isinstance(call, RecordedCall) and call.footprint:
+        if is_split and isinstance(call, RecordedCall) and call.footprint:
             whole = call.footprint.whole
             clips.add(clip, whole.peak + whole.largest_tensor)  # which a kernel may copy
         return result
