@@ -91,9 +91,13 @@ def script_place() -> tuple[str, int] | None:
 
     A thread of seqsync or of autograd may have none, while the main thread waits for it.
     """
-    main = sys._current_frames().get(threading.main_thread().ident or 0)
-    for innermost in sys._getframe(), main:
-        for frame, line in traceback.walk_stack(innermost):
+    # A variable that held this function's frame would keep all callers' tensors in a cycle.
+    stacks = [traceback.walk_stack(sys._getframe(1))]
+    main = threading.main_thread().ident or 0
+    if main != threading.get_ident():
+        stacks.append(traceback.walk_stack(sys._current_frames().get(main)))
+    for stack in stacks:
+        for frame, line in stack:
             file = frame.f_code.co_filename
             package = package_of(str(frame.f_globals.get("__name__")))
             is_known = package in SKIPPED_FRAMES or package in sys.stdlib_module_names

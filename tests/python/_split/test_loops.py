@@ -71,6 +71,7 @@ def modules_that_share_a_group(job):
         return net
 
     model = job.wrap(make)
+    model.last[0].weight.register_post_accumulate_grad_hook(lambda _: job.log.append(1))
     job.train(model, lambda x, _: error(model(x), x))
 
 

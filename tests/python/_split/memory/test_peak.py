@@ -122,3 +122,19 @@ def test_memory_that_no_operator_shows(gpus, tmp_path):
                 said = int(re.search(r"keeps about (\d+)%", text)[1]) / 100
                 assert re.search(cause, text) and "SEQSYNC_EXPLAIN=1" in text, text
                 assert (said, reported) == pytest.approx((real, real), abs=0.1), text
+
+
+def with_two_heads(folder):
+    """Each has its own DDP, as in SpeechBrain. The first one's loss follows the second call."""
+    join(folder)
+    set_variable(2)
+    large, small = (DistributedDataParallel(nn.Linear(WIDTH, n).cuda()) for n in (25000, WIDTH))
+    x = torch.zeros(1, TOKENS, WIDTH, device="cuda")
+    with warned() as texts:
+        logits = large(x)
+        cross_entropy(small(x), logits).backward()
+    assert not any("between the model's call" in text for text in texts), texts
+
+
+def test_the_loss_of_another_call_is_not_blamed(gpus, tmp_path):
+    gpus(with_two_heads, tmp_path, env=mock_gpu.settings(without_values=1, longest_index=TOKENS))

@@ -15,7 +15,7 @@ from _split.test_loops import needs_fsdp
 pytestmark = pytest.mark.slow
 
 CHUNK = 128
-OUTWEIGHS = "would copy more memory than it saves: its argument"
+OUTWEIGHS = "to copy more memory than it saves: its argument"
 
 
 def in_eval_mode(job):
@@ -24,9 +24,14 @@ def in_eval_mode(job):
     job.train(model, lambda x, _: error(model(model(x)), x), steps=1)
 
 
+def with_a_small_cache(job):
+    model = job.wrap(Prefixed).eval()
+    job.train(model, lambda x, _: error(model(x, [[job.batch(1)]]), x), steps=1)
+
+
 @needs_fsdp
 def test_a_sharded_model_in_eval_mode(launch):
-    launch(compare, 2, [("FSDP2", in_eval_mode)])
+    launch(compare, 2, [("FSDP2", in_eval_mode), ("FSDP2", with_a_small_cache)])
 
 
 class Streaming(Net):
@@ -61,7 +66,7 @@ def peak_of_rollout():
 
 class Prefixed(Net):
     def forward(self, x, past):
-        return super().forward(x + past[0][:, :1])
+        return super().forward(x + past[0][0][:, :1])
 
 
 def check_peaks(folder):
@@ -74,7 +79,9 @@ def check_peaks(folder):
 
     job = Job("DDP", "cuda")
     PROBES.clear()
-    job.wrap(Prefixed)(job.batch(1 << 18), [job.batch(1 << 19)]).sum().backward()
+    job.wrap(Prefixed)(
+        job.batch(1 << 18), [[job.batch(1 << 17) for _ in "kv"] for _ in range(2)]
+    ).sum().backward()
     assert PROBES["own tokens"] < 0.6 * PROBES["tokens"]  # since this turn saves more
 
 

@@ -156,7 +156,9 @@ class SplitRun:
         self._reported.add(text)
         # Python hides INFO by default, but this line is to appear wherever a warning would.
         if _log.isEnabledFor(logging.WARNING):
-            level = level if _log.hasHandlers() else logging.WARNING  # which then goes unnamed
+            handlers = _log.handlers + logging.root.handlers
+            if not handlers or any(x.level > level for x in handlers):
+                level = logging.WARNING
             line = f"seqsync: {VARIABLE}={self._value} {text}"
             _log.handle(_log.makeRecord(_log.name, level, "seqsync", 0, line, (), None))
 

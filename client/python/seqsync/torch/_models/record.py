@@ -66,6 +66,7 @@ class StepRecord:
         self.has_split_training = False  # in any step
         self.must_measure = False  # the running call, whatever its step
         self.checked: Footprint | None = None  # of a turn that has needed far more than was counted
+        self.awaits_check = False  # of the running backward pass, which then calls `conclude`
         self._batches = Batches()
         self._on_end = on_end  # weak, since the graph of a call refers to its record
         self._ranks = 1
@@ -122,20 +123,21 @@ class StepRecord:
         if self._has_ended:
             return
         self._has_ended = True
-        if self._on_end and (on_end := self._on_end()):
-            on_end()
         self._probes.evaluate(self._step)
         was_measured = self.is_measured_step
         self._step += 1
-        if was_measured:
-            self.warn_of_small_saving()
+        if not self.awaits_check:
+            self.conclude(was_measured)
 
-    def warn_of_small_saving(self) -> None:
-        if self.has_warned or not self._split or self._ranks == 1:
+    def conclude(self, was_measured: bool) -> None:
+        if self._on_end and (on_end := self._on_end()):
+            on_end()
+        if self.has_warned or not (was_measured and self._split) or self._ranks == 1:
             return
         if text := self._lost_time() or self._lost_memory():
             self.has_warned = True
-            warn(f"a training step {text}; {how_to_explain()}")
+            names = " and ".join(sorted({type(x).__name__ for x in self._called}))
+            warn(f"a training step of {names} {text}; {how_to_explain()}")
 
     def _lost_memory(self) -> str | None:
         """Returns a warning if this rank keeps far more activations than its share."""

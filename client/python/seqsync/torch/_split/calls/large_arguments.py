@@ -13,13 +13,13 @@ from collections.abc import Iterable
 from torch import Tensor, nn
 
 from seqsync._messages import format_size
+from seqsync.torch._core import containers
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.cost import TOKEN_ELEMENTS
-from seqsync.torch._split.calls import rule
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.short.demand import LOGIT_BYTES, layers_of
-from seqsync.torch._split.short.limits import FEATURE_BYTES, Limits
+from seqsync.torch._split.short.limits import FEATURE_BYTES, Limits, attention_kernels
 
 _LEAST_BYTES = 32 << 20
 _CACHE_COPIES = 3  # for the turn, for a replay, and for the model's writes on their way back
@@ -27,7 +27,7 @@ _NEAR = 1.5  # times the inputs of the measured turn, up to which its saving is 
 
 
 def why_whole(model: WatchedModel, module: nn.Module, inputs: Inputs) -> str | None:
-    """Returns None unless a turn is sure to raise the peak."""
+    """Returns None unless a turn is expected to raise the peak."""
     tensors = tensors_of(inputs)
     nbytes = _bytes_of(tensors.values())
     if nbytes < _LEAST_BYTES or model.run.threshold() == 0:
@@ -40,8 +40,8 @@ def why_whole(model: WatchedModel, module: nn.Module, inputs: Inputs) -> str | N
         return None
     size, name = max((_bytes_of(tensors_of([x]).values()), name) for name, x in inputs.items())
     return (
-        "splitting it would copy more memory than it saves: "
-        f"its argument {name} has {format_size(size)}"
+        "splitting it is expected to copy more memory than it saves: "
+        f"its argument {name} has {format_size(size)}. SEQSYNC_SPLIT_ABOVE=0 splits it anyway"
     )
 
 
@@ -60,9 +60,9 @@ def _measured_saving(limits: Limits, tensors: dict[str, Tensor]) -> float:
 def _has_large_cache(limits: Limits, module: nn.Module, inputs: Inputs, ranks: int) -> bool:
     """Estimates for a transformer without checkpoints, since even one turn may not fit."""
     layers = len(layers_of(module))
-    caches = {name: x for name, x in inputs.items() if _is_state_of_layers(name, x, layers)}
+    caches = {name: x for name, x in inputs.items() if _is_state_of_layers(x, layers)}
     others = tensors_of({name: x for name, x in inputs.items() if name not in caches})
-    if not (caches and others):
+    if not (caches and others) or "eager" in attention_kernels(module):  # which stores scores
         return False
     tokens = max(map(_tokens_in, others.values()))
     classes = max((x.out_features for x in module.modules() if isinstance(x, nn.Linear)), default=0)
@@ -72,13 +72,13 @@ def _has_large_cache(limits: Limits, module: nn.Module, inputs: Inputs, ranks: i
     )
 
 
-def _is_state_of_layers(name: str, x: object, layers: int) -> bool:
+def _is_state_of_layers(x: object, layers: int) -> bool:
     """A list of tensors may be one of samples, but keys and values come in pairs."""
-    if isinstance(x, list | tuple) and len(x) == layers > 1:
+    if isinstance(x, list | tuple) and len(x) >= layers > 1:
         shapes = [[y.shape for y in tensors_of([entry]).values()] for entry in x]
         if all(len(set(each)) < len(each) for each in shapes):
             return True
-    return rule.is_cache(name, x)
+    return containers.is_kv_cache(x)
 
 
 def _tokens_in(x: Tensor) -> float:

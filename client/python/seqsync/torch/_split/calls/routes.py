@@ -29,7 +29,7 @@ from seqsync.torch._models.module_tree import is_trainable
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import fitting, large_arguments, parts, rule
+from seqsync.torch._split.calls import fitting, parts, rule
 from seqsync.torch._split.calls.beginning import begin
 from seqsync.torch._split.memory import note
 from seqsync.torch._split.model import failures
@@ -174,14 +174,9 @@ class _Route:
         if self._state.phase in phases.AWAITING_BACKWARD:  # its own backward pass notes the kind
             return result
         was_planned = model.planned_calls > count
-        reason = (
-            None if was_planned else large_arguments.why_whole(model, self._module, self._inputs)
-        )
-        if reason:
-            self._warn(reason)
 
         def notice(_: object) -> None:
-            if kind not in model.trained_anyway and not (was_planned or reason):
+            if kind not in model.trained_anyway and not was_planned:
                 name = type(model.module).__name__
                 model.warn_of_whole(f"{name} ran unsplit, since {doubt}; later calls are split")
             model.trained_anyway.add(kind)
@@ -201,7 +196,7 @@ class _Route:
             self._note_whole(_NOT_OFFERED)
             return (yield from self._run_whole())
         is_step = obstacles.is_redirected(self._module)
-        if not (is_step or rule.is_worth_offering(model, self._module, self._inputs)):
+        if not (is_step or self._is_worth_offering()):
             self._note_whole(_NOT_WORTH_OFFERING)
             if self._inputs.get("use_cache") and not self._step:
                 self._warn_if_long("it asks for a KV cache with use_cache=True")
@@ -225,6 +220,12 @@ class _Route:
             self._warn_if_long(reason)
             return (yield from self._run_whole())
         return (yield from self._offer())
+
+    def _is_worth_offering(self) -> bool:
+        inputs = self._inputs
+        if self._trains_in_eval_mode:  # large_arguments.py weighs the cache of a training call
+            inputs = {name: x for name, x in inputs.items() if not rule.is_cache(name, x)}
+        return rule.is_worth_offering(self._model, self._module, inputs)
 
     def _offer(self) -> Wrapping:
         model = self._model

@@ -16,11 +16,14 @@ import torch
 from torch import nn
 
 from seqsync._messages import format_size
+from seqsync._patching import patched
 from seqsync.torch._core.gpu.allocator import allocator_bytes
 from seqsync.torch._internals import tree
 from seqsync.torch._models.record import RecordedCall, StepRecord
 from seqsync.torch._sharded.reporting.footprint import Cause, Uncounted
+from seqsync.torch._split import phases
 from seqsync.torch._split.memory import holders
+from seqsync.torch._split.model import watched
 from seqsync.torch._split.outputs.delivery import Deliveries
 from seqsync.torch._split.short.demand import WeightBytes
 from seqsync.torch._split.short.limits import Limits
@@ -44,16 +47,13 @@ def close() -> None:
     _open.clear()
 
 
-@contextlib.contextmanager
-def in_backward(check: PeakCheck | None, own: Deliveries | None) -> Iterator[None]:
+def in_backward(
+    check: PeakCheck | None, own: Deliveries | None
+) -> contextlib.AbstractContextManager[None]:
     """Surrounds a backward pass, which ends its turn's `check`. The owner passes its outputs."""
     check = check if check in _open else None
     close()
-    if check:
-        check.before_backward(own)
-    yield
-    if check:
-        check.after_backward()
+    return check.in_backward(own) if check else contextlib.nullcontext()
 
 
 class PeakCheck:
@@ -77,7 +77,8 @@ class PeakCheck:
         module = call.context.module
         if footprint is None or footprint.is_partial or _is_tuned_by_cudnn(module):
             return
-        _open.add(self)
+        if not _do_other_calls_await():
+            _open.add(self)
         self._of_call = self._counted = footprint
         kept = allocator_bytes(self._device, "allocated") - self._before
         weights = WeightBytes.at_most(module, kept - (footprint.saved + footprint.other).kept)
@@ -87,17 +88,17 @@ class PeakCheck:
         self._before += weights.lasting
         self._compare(None)
 
-    def before_backward(self, own: Deliveries | None) -> None:
+    @contextlib.contextmanager
+    def in_backward(self, own: Deliveries | None) -> Iterator[None]:
         if own and self._record.of_own_turns:
             self._counted = self._record.of_own_turns
             self._copies = own.fetched_bytes
         self._compare(_IN_SCRIPT)
-
-    def after_backward(self) -> None:
+        with patched(self._record, "awaits_check", True):
+            yield
         self._before += self._gradients
         self._compare(_IN_BACKWARD)
-        if self._uncounted:
-            self._record.warn_of_small_saving()
+        self._record.conclude(was_measured=True)
 
     def _compare(self, cause: Cause | None) -> None:
         """Blames `cause`, or the forward pass, if the peak has risen far above the count."""
@@ -129,6 +130,12 @@ class PeakCheck:
             "each rank builds such a tensor in full, so replace a dense mask by is_causal, "
             "FlexAttention or FlashAttention's window",
         )
+
+
+def _do_other_calls_await() -> bool:
+    """Their losses and gradients would count for this turn, so only its forward pass is checked."""
+    are_whole = any(model.short_calls.awaiting for model in watched.models())
+    return are_whole or bool(phases.of_process(*phases.AWAITING_BACKWARD))
 
 
 def _is_tuned_by_cudnn(module: nn.Module) -> bool:

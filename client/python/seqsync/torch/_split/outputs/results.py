@@ -18,6 +18,7 @@ from torch import Tensor
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core.averaging.owners import full_shape
 from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat
 from seqsync.torch._models import outputs
 from seqsync.torch._models.sending import contents, own_logits
 from seqsync.torch._models.sending.packing import is_dense, pack
@@ -118,8 +119,7 @@ class Results:
         sent: set[int] = set()  # the chunks of one head have the same weights
         for x, formula, operands in parts:
             self._heads.append((formula, list(map(id, operands))) if operands else None)
-            # In training, the count of the activations finds them.
-            if id(x) in main and not (operands or x.requires_grad) and _are_large_logits(x):
+            if id(x) in main and not operands and _are_large_logits(x):
                 _warn_of_whole_logits(x)
             new = {id(y): y for y in operands if id(y) not in sent}
             sent.update(new)
@@ -240,6 +240,9 @@ def _warn_of_whole_logits(x: Sharded) -> None:
 
     It spares logits that are smaller than their head's weight, since those are never deferred.
     """
+    footprint = getattr(x.call, "footprint", None)
+    if x.requires_grad and compat.SHOWS_SAVED_TENSORS and not (footprint and footprint.is_partial):
+        return  # The count of the activations finds them.
     weights = x.call.context.module.parameters()
     if any(full_shape(p).numel() > x.numel() for p in weights):
         return

@@ -276,14 +276,19 @@ def _cache_bytes_of_token(call: SplitCall) -> int:
     return sum(n * x.kv_heads * (x.dim + x.value_dim) * x.dtype.itemsize for x, n in layers)
 
 
+def attention_kernels(module: nn.Module) -> set[str | None]:
+    """Returns those that the configurations of transformers choose."""
+    configs = (getattr(x, "config", None) for x in tree.modules(module))
+    return {getattr(config, "_attn_implementation", None) for config in configs}
+
+
 def _bytes_of_pairs(call: SplitCall) -> Iterator[tuple[int, int]]:
     """Yields the width of each kind of attention, and its bytes for a pair in a whole call.
 
     A split call replaces the dense masks of transformers, and attention that stores scores.
     """
     runtime = call.runtime
-    configs = (getattr(x, "config", None) for x in tree.modules(runtime.settings.module))
-    kernels = {getattr(config, "_attn_implementation", None) for config in configs}
+    kernels = attention_kernels(runtime.settings.module)
     for layer in runtime.jobs.layers:
         if runtime.device.type == "cuda":  # PyTorch has no fused kernel for these
             is_grouped_in_float32 = layer.dtype == torch.float32 and layer.kv_heads < layer.heads
