@@ -2,6 +2,7 @@
 
 import functools
 import os
+import re
 import sys
 import tempfile
 
@@ -30,13 +31,14 @@ def parse_options():
     parser.add_argument("--seed", type=int, default=0, help="for --auto")
     parser.add_argument("--length", type=at_least(1))
     parser.add_argument("--layers", type=at_least(1))
+    parser.add_argument("--memory", type=at_least(1), metavar="MIB", help="of a GPU, for --once")
     parser.add_argument("--why", action="store_true", help="list the lines that hold each peak")
     options = parser.parse_args()
     options.form = once if options.once else auto.rows if options.auto else table
     if options.form is table and (options.length or options.layers):
         parser.error("--length and --layers need --once or --auto")
-    if options.why and not options.once:
-        parser.error("--why needs --once")
+    if (options.why or options.memory) and not options.once:
+        parser.error("--why and --memory need --once")
     options.gpus = options.gpus or (GPUS if options.form is table else [2])
     if options.auto and 1 in options.gpus:
         parser.error("--auto needs at least 2 GPUs")
@@ -48,13 +50,21 @@ def once(name, options, logs):
     size = options.length or recipe.length, options.layers or recipe.depths[-1]
 
     def printed_run(gpus, is_split):
-        job = jobs.Job(name, gpus, is_split, *size)
+        job = jobs.Job(name, gpus, is_split, *size, memory_mib=options.memory or jobs.MEMORY_MIB)
         result = jobs.run(job, logs, options.why)
         report.print_run(job, result)
         return result
 
     for gpus in options.gpus:
-        plain = printed_run(gpus, False)
+        try:
+            plain = printed_run(gpus, False)
+        except pytest.fail.Exception as failure:
+            if gpus == 1 or "OutOfMemoryError" not in str(failure):
+                raise
+            *_, line = re.findall(r"recipes/.*\n +(.*)", str(failure))
+            print(f"{name}, plain on {gpus}: out of memory at `{line}`")
+            printed_run(gpus, True)
+            continue
         if gpus > 1:
             split = printed_run(gpus, True)
             yield from print_rows(report.rows_of_runs(f"{name} on {gpus}", plain, split))

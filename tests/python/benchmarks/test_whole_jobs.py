@@ -97,19 +97,32 @@ def test_a_wrong_prediction_fails_its_row(predicted, failing):
     assert [row["name"].split()[-1] for row in rows] == failing
 
 
-@pytest.mark.slow
-@pytest.mark.thorough
-def test_two_gpus_halve_the_activations_of_a_whole_job(tmp_path):
+def run_once(*options):
     """It has its own process, since the recipes' libraries would stay in that of `gpus`."""
-    path = tmp_path / "rows.json"
     run = subprocess.run(
-        [BENCH / "whole-jobs", "--once", "--layers=2", "--only=sft", "--json", path],
+        [BENCH / "whole-jobs", "--once", "--layers=2", *options],
         env=os.environ | {"SEQSYNC_BENCH_PYTHON": sys.executable, "CUDA_VISIBLE_DEVICES": "0,1"},
         capture_output=True,
         text=True,
         timeout=900,
     )
     assert run.returncode == 0, run.stdout + run.stderr
+    return run.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_wan_trains_on_a_clip_for_which_its_vae_does_not_fit():
+    output = run_once("--only=wan", "--length=4", "--memory=21504")
+    assert "plain on 2: out of memory at `latents = vae.encode" in output
+    assert "wan, split on 2" in output
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_two_gpus_halve_the_activations_of_a_whole_job(tmp_path):
+    path = tmp_path / "rows.json"
+    run_once("--only=sft", "--json", path)
     values = {row["name"]: row["value"] for row in json.loads(path.read_text())["rows"]}
     assert 0 < values["sft on 2: share of activations, allocator"] < 100 / 1.8
     assert values["sft on 2: seqsync's communicators"] == communicator_bytes(2) / GIB

@@ -126,7 +126,7 @@ class Wrappers:
             self._session.find_models()
             finding.ignore(engine.module)
             reason = "DeepSpeed's pipeline engine calls the stages itself; use ZeRO in its place"
-            self._session.note_whole(reason)
+            self._session.note_whole()
             warn(f"{type(engine.module).__name__} runs unsplit, since {reason}")
 
     def colossalai(self, original: Method, booster: Any, *args: Any, **kwargs: Any) -> Any:

@@ -787,23 +787,17 @@ def save_fsdp_phases(root: nn.Module) -> Callable[[], None]:
 
 def fsdp_parameters(root: nn.Module) -> Iterator[FsdpParameter]:
     """Yields each once, also if several modules share its group."""
-    sharing: dict[Any, list[nn.Module]] = {}
-    for module, group in _fsdp_groups(root):
-        sharing.setdefault(group, []).append(module)
-    for group, modules in sharing.items():
+    modules = {group: module for module, group in _fsdp_groups(root)}
+    for group, module in modules.items():
         with private_names.FSDP.reading():
-            yield from (_fsdp_parameter(modules, group, x) for x in group.fsdp_params)
+            yield from (_fsdp_parameter(module, group, x) for x in group.fsdp_params)
 
 
-def _fsdp_parameter(modules: list[nn.Module], group: Any, entry: Any) -> FsdpParameter:
+def _fsdp_parameter(module: nn.Module, group: Any, entry: Any) -> FsdpParameter:
     # `from_pretrained` replaces the parameter, which FSDP2 notices only at the first call.
     place = entry._module_info
     current = parameters_of(place.module).get(place.param_name)
     tensors = current, entry.sharded_param, getattr(entry, "_unsharded_param", None)
-    module = modules[0]
-    for other in modules[1:]:
-        if place.module in other.modules():
-            module = other
     return FsdpParameter(
         module=module,
         owner=place.module,

@@ -51,7 +51,8 @@ def look_at(built: list[nn.Module], run: VariableState) -> None:
                 _candidates[module] = None
                 _patches.module_calls(type(module), _checked_call)
             if autoencoders.is_video_vae(module):
-                _check_vae_methods(type(module))
+                kind: type = type(module)
+                _check_vae_methods(kind)
 
 
 @compat.never_begins_graph
