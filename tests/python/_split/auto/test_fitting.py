@@ -247,3 +247,18 @@ def _devices_with_offloaded_weights(folder):
 @needs("torch", "2.6", "the public FSDP2")
 def test_offloaded_weights_leave_the_decision_to_the_gpu(gpus, tmp_path):
     assert gpus(_devices_with_offloaded_weights, tmp_path) == [{"cuda"}] * 2
+
+
+def _turns_of_decoding():
+    set_variable(2)
+    net = torch.nn.Transformer(128, 2, 2, 2, 512, dropout=0.0, batch_first=True)
+    model = torch.nn.parallel.DistributedDataParallel(net)
+    audio, text = torch.randn(1, 1500, 128), torch.randn(1, 24, 128)
+    model(audio, text).square().mean().backward()
+    with torch.no_grad():
+        net.eval().decoder(text[:, :1], audio)
+    return tuple(seqsync.torch.explain(net).batches)
+
+
+def test_a_decoder_needs_no_turn_of_its_own_to_be_predicted(launch):
+    assert launch(_turns_of_decoding)[0][0] == 2

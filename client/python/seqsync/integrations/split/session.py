@@ -40,7 +40,7 @@ class SplitRun:
         self.has_started = False
         self.has_full_graphs = False
         self._reported: set[str] = set()
-        self._splits: set[str] = set()  # that the log has, without who sums their gradients
+        self._splits: set[str] = set()  # the parts of `note_split`'s lines that the log has
         self._is_explained = False  # the log says what is split, or why nothing is
         self._accelerator: weakref.ref[Any] | None = None  # that has prepared a model last
         self._modules: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -121,7 +121,9 @@ class SplitRun:
         text = f"splits {names} over {groups}{limit}"
         if text not in self._splits:
             self._splits.add(text)
-            self.report(text + _who_sums(), logging.INFO)
+            sums = _who_sums()
+            self.report(text if sums in self._splits else text + sums, logging.INFO)
+            self._splits.add(sums)
 
     def note_whole(self) -> None:
         self._is_explained = True

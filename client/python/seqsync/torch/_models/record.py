@@ -48,6 +48,7 @@ _MEASURED_CALLS = 1024  # of one step, which never ends if the script runs no ba
 _COUNTS_KEPT = 256
 _LOST_SHARE = 0.4  # of the memory that splitting could save; losing more draws a warning
 _LARGE_BYTES = 256 << 20  # of activations; fewer draw no warning for outputs, losses and estimates
+_TINY_BYTES = 32 << 20  # likewise for any cause in a turn, as of a small model beside the main one
 _NOTHING_KEPT = "the measured step kept none for a backward pass"
 _OTHER_WHOLE_CODE = (
     "compiled layers or marked modules",
@@ -143,6 +144,8 @@ class StepRecord:
         """Returns a warning if this rank keeps far more activations than its share."""
         footprint = self._footprint
         if footprint is None or not (cause := self._memory_cause()):
+            return None
+        if self._has_turns and footprint.peak().kept < _TINY_BYTES:
             return None
         return (
             f"saves little memory: this rank of {self._ranks} keeps about {footprint.share:.0%} "

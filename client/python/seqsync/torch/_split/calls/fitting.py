@@ -136,10 +136,10 @@ def _without_gradients(
     model: WatchedModel, module: nn.Module, sizes: Sizes, samples: int, tokens: float
 ) -> Fit:
     """Predicts from a turn of the module, or from one of the model that it is a part of."""
-    kinds = (module, False), (module, True), (model.module, True)
-    measured = (model.short_calls.limits(*kind) for kind in kinds)
-    near = (x for x in measured if any(x.can_predict(sizes, tokens) for _ in x.measured_kinds()))
-    limits = next(near, None)
+    limits = _nearest(model, module, sizes, tokens)
+    if limits is None and module is not model.module:
+        sizes = {}  # A part has other inputs than the model, so only the tokens compare.
+        limits = _nearest(model, model.module, sizes, tokens)
     # After a turn, such attributes wait on the host. A whole call would leave them on the GPU.
     if limits is None or model.has_large_attributes:
         return Fit(tokens, False)
@@ -150,6 +150,15 @@ def _without_gradients(
         if math.isfinite(limits.equivalent(sizes, tokens))  # or that kind lacks one of its inputs
     )
     return Fit(tokens, needed <= allowed, defers, may_fail=needed > harmless)
+
+
+def _nearest(model: WatchedModel, module: nn.Module, sizes: Sizes, tokens: float) -> Limits | None:
+    """Returns the limits of `module` that can predict a call, if possible those of validation."""
+    for has_gradients in False, True:
+        limits = model.short_calls.limits(module, has_gradients)
+        if any(limits.can_predict(sizes, tokens) for _ in limits.measured_kinds()):
+            return limits
+    return None
 
 
 def _room_without_gradients(model: WatchedModel) -> tuple[float, float]:

@@ -179,7 +179,7 @@ def _split_call(error: BaseException, model: WatchedModel, batch: str) -> Situat
 def remedy_for_turn(model: WatchedModel) -> str:
     """Returns the first step of docs/guide/long-sequences.md that the run has not taken."""
     if not (model.adapter and torch.is_grad_enabled()):
-        return "Raise SEQSYNC_SPLIT, or put fewer samples into a batch."
+        return "Raise SEQSYNC_SPLIT, put fewer samples into a batch, or enable a VAE's tiling."
     runtime = model.runtime
     if runtime not in checkpoints.runtimes:
         return "Checkpoint the model's layers if you do not yet, or raise SEQSYNC_SPLIT."

@@ -114,7 +114,7 @@ class TermTensor(WithoutMemory):
         line = source_line()
         warn(
             f"{reader} at {line} needs all logits at once ({size / 2**20:.0f} MiB), so splitting "
-            "does not reduce their memory. The result is the same. Cross-entropy, and softmax "
+            "does not reduce their memory. The result is the same. Cross-entropy, CTC, and softmax "
             "followed by a gather or a sum, run on a few tokens at a time",
             key=(__name__, line),
         )
