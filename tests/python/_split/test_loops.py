@@ -61,6 +61,17 @@ def test_ddp(launch, functions):
     launch(compare, 2, cases("DDP", *functions))
 
 
+def replay_with_checkpoints(job):
+    model = job.wrap(lambda: Net(reentrant=False))
+    job.train(model, lambda *_: job.gathered(error(model(job.batch(40)), 1)), steps=2)
+
+
+def test_a_replay_repeats_no_backward_pass(launch):
+    _, ((split, plain, _),) = launch(compare, 2, cases("DDP", replay_with_checkpoints))[0]
+    # A step has 3 forward passes and 2 recomputations, where the plain run has one of each.
+    assert split["tokens"] / plain["tokens"] == 5 / 2
+
+
 def modules_that_share_a_group(job):
     """accelerate shards the embedding, the last norm and the head of a language model like this."""
 

@@ -125,7 +125,8 @@ class SplitRun:
             self.report(text if sums in self._splits else text + sums, logging.INFO)
             self._splits.add(sums)
 
-    def note_whole(self) -> None:
+    def note_whole(self, reason: str = "") -> None:
+        """The caller warns of the `reason`, so no later warning repeats it."""
         self._is_explained = True
 
     def after_step(self, optimizer: Any) -> None:

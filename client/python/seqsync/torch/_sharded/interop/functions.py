@@ -91,6 +91,8 @@ def apply(cls: type[Function], /, *args: object, **kwargs: object) -> object:
 
 @compat.uncompiled
 def _apply(cls: type[Function], args: tuple[Any, ...], kwargs: dict[str, object]) -> object:
+    if log := operand_log.active.log:
+        log.has_functions |= not str(cls.__module__).startswith("seqsync.")
     if known.is_checkpoint(cls) and cls not in BY_TARGET and not is_bypassed():
         return known.run(cls, args, kwargs)
     if _overwrites_saved_product(cls, args):

@@ -50,9 +50,14 @@ def watching_plain_tensors() -> TemporaryPatch:
 @compat.uncompiled
 def register_hook(x: Tensor, hook: Callable[[Tensor], Tensor | None]) -> object:
     if log := operand_log.active.log:
-        log.has_tensor_hooks |= not compat.is_fsdp_hook_on_output(hook)
+        log.has_tensor_hooks |= not (_is_own(hook) or compat.is_fsdp_hook_on_output(hook))
     foreign.before_hook(x)
     return group.register_hook(x, hook)
+
+
+def _is_own(hook: object) -> bool:
+    """A function mode leads seqsync's hooks to the patch too, although they use the original."""
+    return str(getattr(getattr(hook, "func", hook), "__module__", "")).startswith("seqsync.torch._")
 
 
 @compat.uncompiled

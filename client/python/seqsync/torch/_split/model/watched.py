@@ -67,7 +67,9 @@ class WatchedModel(WrappedModel):
         self.layers: set[nn.Module] = set()  # that take turns inside a call which cannot
         self.arithmetic = Arithmetic()
         self.has_repeated = False  # a forward pass
-        self.has_tensor_hooks = False  # as a split call has shown
+        self.has_backward_code = (
+            False  # a tensor's hook or an autograd function, as a split call has shown
+        )
         self.has_large_attributes = False  # that a call leaves behind, such as attention maps
         self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
         self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`

@@ -285,8 +285,7 @@ class Passes:
         watched = results.watched
         changed: Writes = {}
         for derivative in derivatives:
-            reads_values = self.is_own and self._has_hooks()
-            with request.state.installed(end), watched.watching(reads_values) as by_hooks:
+            with request.state.installed(end), watched.watching(self.is_own) as by_hooks:
                 results = self._differentiate(results, leaves, derivative.unpack())
             changed |= watched.hidden_writes() | self._on_owner(by_hooks)
 
@@ -311,7 +310,7 @@ class Passes:
         if (self.is_own or request.runs_whole) and self._first is None:
             self._note_unused_weights(log)
         self._model.has_large_attributes |= results.has_large_attributes
-        self._model.has_tensor_hooks |= log.has_tensor_hooks
+        self._model.has_backward_code |= log.has_tensor_hooks or log.has_functions
         self._unchecked = Operands(log, request.stream_device, self._model.arithmetic)
 
     def _keep_graph(
@@ -437,8 +436,8 @@ class Passes:
             self.free_shards()
 
     def _has_hooks(self) -> bool:
-        """Returns whether the backward pass runs hooks of the model's modules or tensors."""
-        return self._model.has_tensor_hooks or any(map(_has_backward_hooks, self._request.modules))
+        """Returns whether the backward pass runs hooks or autograd functions of the model."""
+        return self._model.has_backward_code or any(map(_has_backward_hooks, self._request.modules))
 
     def free_shards(self) -> None:
         """Frees the outputs that no rank has any longer. Each keeps its shard for a lone read."""
@@ -490,7 +489,7 @@ class Passes:
             with installed as (_, edits), self._dividing(graph.leaves):
                 streams.set_states(device, random_states)
                 with (
-                    graph.watched.watching(self.is_own and self._has_hooks()) as changed,
+                    graph.watched.watching(self.is_own) as changed,
                     peak.in_backward(self._peak, self.large if self.is_own else None),
                 ):
                     self._run_backward(loss, graph.leaves, only, is_last)
