@@ -132,7 +132,7 @@ def jobs():
     of_wan = Row("Wan 14B, mixed clips", Target(0.43, 0.37, ESTIMATE_SPREAD), *clips)
     of_small_wan = Row("Wan 1.3B, mixed clips", Target(0.58, 0.553, HOST_SPREAD), *clips)
     with_fsdp = Row("equal batches of 32k, FSDP2", Target(1.25, 1.282, 0.12), equal(32 * K))
-    with_lora = Row("equal batches of 32k, a LoRA", Target(1.12), equal(32 * K))
+    with_lora = Row("equal batches of 32k, a LoRA", Target(1.12, 1.341, HOST_SPREAD), equal(32 * K))
     on_two_nodes = Row(f"{short}, two nodes", short_target, equal(8 * K, 16))
     return {
         "turns-auto": Comparison(llama, "auto", one_long(K, 16), with_auto),

@@ -52,18 +52,18 @@ WORKLOADS = {
 }
 PHASES = {"validation": "short validation", "decoding": "a script's own decoding loop"}
 PHASE_REPEATS = 8
-PHASE_TARGET = Target(1.1)
+PHASE_TARGETS = {"validation": Target(1.1), "decoding": Target(1.1, reached=1.403, spread=0.05)}
 SPLITS = {"auto": "auto", "split": "=2"}  # the kinds of jobs under the variable, and their labels
 PEERS = {"plain": "the plain run", "sorted": "sorted batches", "ulysses": "Ulysses"}
 TIME_TARGETS = {
-    ("auto", "mixed", "plain"): Target(0.85),
-    ("auto", "equal", "plain"): Target(1.03),
-    ("auto", "short", "plain"): Target(1.03),
-    ("split", "mixed", "plain"): Target(0.7, reached=1.061, spread=0.05),
-    ("split", "equal", "plain"): Target(1.11, reached=1.305, spread=0.05),
+    ("auto", "mixed", "plain"): Target(0.85, reached=0.934, spread=0.05),
+    ("auto", "equal", "plain"): Target(1.03, reached=1.051, spread=0.05),
+    ("auto", "short", "plain"): Target(1.03, reached=1.038, spread=0.05),
+    ("split", "mixed", "plain"): Target(0.7, reached=0.94, spread=0.05),
+    ("split", "equal", "plain"): Target(1.11, reached=1.2, spread=0.05),
     ("split", "short", "plain"): Target(1.03, reached=1.024, spread=0.05),
-    ("split", "mixed", "sorted"): Target(None, reached=1.488, spread=0.05),
-    ("split", "mixed", "ulysses"): Target(None, reached=1.164, spread=0.05),
+    ("split", "mixed", "sorted"): Target(None, reached=1.367, spread=0.05),
+    ("split", "mixed", "ulysses"): Target(None, reached=1.133, spread=0.05),
     ("split", "equal", "ulysses"): Target(None, reached=1.084, spread=0.05),
     ("split", "short", "ulysses"): Target(None, reached=0.673, spread=0.05),
 }
@@ -128,7 +128,7 @@ def phase_rows(phases: list[str], rounds: int) -> Rows:
 
     for kind, phase in itertools.product(SPLITS, phases):
         name = f"{SPLITS[kind]}: CPU time over the plain run, {PHASES[phase]}"
-        yield ratio_row(name, seconds[phase, kind], seconds[phase, "plain"], PHASE_TARGET)
+        yield ratio_row(name, seconds[phase, kind], seconds[phase, "plain"], PHASE_TARGETS[phase])
 
 
 def error_rows(title: str, jobs: dict[str, Job]) -> Rows:
