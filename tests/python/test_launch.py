@@ -2,13 +2,14 @@
 
 import json
 import os
+import select
 import signal
 import socket
 import sys
 from pathlib import Path
 
 import pytest
-from launch_support import SEQCTL, TORCHRUN, finish, line, network, until
+from launch_support import DEADLINE, SEQCTL, TORCHRUN, finish, line, network, until
 
 from seqsync._launching.rendezvous import _join_timeout
 from seqsync._library import NATIVE
@@ -159,6 +160,29 @@ def test_nothing_is_left_after_sigkill_of_workers(place, victims):
     for rank, process in enumerate(ranks):
         process.wait(60)
         assert rank in victims or f"rank {victims[0]} on node" in process.stderr.read().decode()
+
+
+def test_the_next_run_removes_what_a_sigkill_of_all_processes_has_left(place):
+    killed = place.python(HOLD)
+    line(killed)
+    (abandoned,) = place.tmp.glob("seqsync-*")
+    victims = place.processes()
+    living = place.python(HOLD)
+    line(living)
+    ends = [open(os.pidfd_open(pid)) for pid in victims]  # noqa: SIM115
+    for number in signal.SIGSTOP, signal.SIGKILL:
+        for pid in victims:
+            os.kill(pid, number)
+    for end in ends:
+        with end:
+            assert select.select([end], [], [], DEADLINE)[0]
+    (other := place.tmp / "seqsync-my-files").mkdir()
+    before = set(place.tmp.glob("seqsync-*"))
+
+    finish(place.python(HOLD))
+    assert before - set(place.tmp.glob("seqsync-*")) == {abandoned}
+    other.rmdir()
+    finish(living)
 
 
 @pytest.mark.thorough

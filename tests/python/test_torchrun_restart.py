@@ -102,3 +102,41 @@ def test_two_groups_resume_from_the_last_complete_checkpoint(
     for path in tmp_path.glob(f"out/{marker}"):
         path.unlink()
     check_resumed(forked(script, wrapper, workers=4), undisturbed, 5)
+
+
+VALIDATES = """
+import datetime, warnings, torch
+import torch.distributed as dist
+from seqsync._launching import attempt
+
+count = os.environ["TORCHELASTIC_RESTART_COUNT"]
+os.environ["TORCHELASTIC_RESTART_COUNT"] = count if RANK == 0 else "0"  # as on a second node
+store, rank, size = next(dist.rendezvous("env://"))
+if rank == 0:  # Gloo would try the addresses of the first attempt.
+    for key in (x for x in store.list_keys() if "seqsync" not in x and "/cpu/" in x):
+        store.delete_key(key)
+    store.set(f"clean {count}", "1")
+store.wait([f"clean {count}"], datetime.timedelta(seconds=120))
+
+dist.init_process_group("gloo")
+warnings.simplefilter("error", seqsync.SeqsyncWarning)
+layers = (torch.nn.TransformerEncoderLayer(16, 2, 32, 0.0, batch_first=True) for _ in range(2))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
+with torch.no_grad():
+    model(torch.randn(1, 2048, 16))
+say("validated in", attempt.name)
+for _ in range(20):  # The next attempt must not take this progress for its own.
+    dist.barrier()
+dist.destroy_process_group()
+sys.exit(count == "0")
+"""
+
+
+@pytest.mark.slow
+@needs("torch", "2.10", "Store.list_keys")
+def test_validation_is_split_after_a_restart_that_one_node_has_counted():
+    with contextlib.closing(Place()) as place:
+        options = "--standalone --local-addr=127.0.0.1 --nproc-per-node=2 --max-restarts=1".split()
+        run = place.start(*TORCHRUN, *options, place.script(VALIDATES), SEQSYNC_SPLIT=2)
+        lines = [x for x in finish(run)[0].splitlines() if "validated" in x]
+    assert list(map(lines.count, lines)) == [2] * 4

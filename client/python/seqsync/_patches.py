@@ -176,6 +176,11 @@ new_fsdp1 = Patch(
 new_optimizer = Patch(
     _START, "torch.optim:Optimizer.__init__", "Finds a model that is in no wrapper."
 )
+new_default_group = Patch(
+    _START,
+    "torch.distributed.distributed_c10d:init_process_group",
+    "Has the ranks name this attempt, since torchrun may keep its store over a restart.",
+)
 new_engine = Patch(
     _START, "deepspeed.runtime.engine:DeepSpeedEngine.__init__", "Finds a model in DeepSpeed."
 )

@@ -89,9 +89,15 @@ def _in_turns(value: str, on_use: Callable[[], None], tree: ProcessTree) -> Call
     from seqsync.integrations.split.session import SplitRun, should_print
     from seqsync.integrations.split.wrappers import Wrappers
 
+    def init_process_group(*args: Any, **kwargs: Any) -> Any:
+        from seqsync._launching import attempt
+
+        return attempt.init_process_group(*args, **kwargs)
+
     session = SplitRun(value, on_use)
     if session.may_split:
         print_warnings_only_if(should_print)
+        _patches.new_default_group.wrap(init_process_group)
 
     def after_step(optimizer: Any) -> None:
         tree.set(Flag.USED)  # or else the session says why not

@@ -130,6 +130,37 @@ def test_the_usual_calls(launch):
     launch(compare_all_lengths, cases)
 
 
+def sample_before_a_validation(job):
+    model = job.wrap()
+    train(job, model)
+    for _ in range(2):
+        if job.rank == 0:
+            with torch.no_grad():
+                job.nets[0].eval()(job.batch(16))
+        with splitting():
+            validate(job, model, tokens=200)
+            validate(job, model, tokens=200)
+
+
+def one_call_at_two_lines(job):
+    model = job.wrap()
+    train(job, model)
+    with splitting(), torch.no_grad():
+        if job.rank == 0:
+            job.log.append(model.eval()(job.batch(200)).std().item())
+        else:
+            validate(job, model, tokens=200)
+
+
+@pytest.mark.parametrize("size", [2, pytest.param(4, marks=thorough)])
+def test_offers_match_by_their_line(launch, size):
+    def main():
+        with threshold("20"):
+            compare(size, [("DDP", sample_before_a_validation), ("DDP", one_call_at_two_lines)])
+
+    launch(main, workers=size)
+
+
 def teachers_in_wrappers(job):
     model = job.wrap()
     in_ddp = DistributedDataParallel(frozen(job).requires_grad_()).requires_grad_(False)

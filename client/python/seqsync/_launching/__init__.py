@@ -8,6 +8,7 @@ Every session comes here through `launch.py`:
     supervisor.py   the program that owns a private daemon
 
 `same_variable.py` checks, in such a store, that SEQSYNC_SPLIT has reached all ranks.
+`attempt.py` keeps the keys of a restarted job apart from the earlier ones.
 
 `seqsync-run`, the launcher of elastic jobs in `seqsync/run.py`, also uses these:
 

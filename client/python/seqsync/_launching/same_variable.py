@@ -19,7 +19,7 @@ def check(name: str, values: dict[str, str]) -> None:
     dist = distributed()
     if dist is None:
         return
-    ranks = _VariableCheck(name, dist).exchange(values)
+    ranks = VariableCheck(name, dist).exchange(values)
     first = ranks[0]
     for variable in values:
         for rank, other in enumerate(ranks):
@@ -36,7 +36,7 @@ def _shown(value: str) -> str:
     return repr(value) if value else "not set"
 
 
-class _VariableCheck(Rendezvous):
+class VariableCheck(Rendezvous):
     """Uses the store, since a rank without the variable would be in another collective."""
 
     def __init__(self, name: str, dist: Any) -> None:

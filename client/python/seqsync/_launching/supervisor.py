@@ -20,6 +20,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import fcntl
+import glob
 import json
 import math
 import os
@@ -189,6 +190,23 @@ def protect_from_cleaners(directory: str) -> None:
     """Locks `directory` until this process ends, so that tmpfiles.d(5) does not age its files."""
     with contextlib.suppress(OSError):  # Some network file systems have no such locks.
         fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_SH | fcntl.LOCK_NB)
+        Path(directory, lock_mark()).touch()
+
+
+def lock_mark() -> str:
+    """Names the file that marks a locked directory. Another node may not see the lock itself."""
+    return "locked-" + Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+
+
+def remove_abandoned(base: str) -> None:
+    """Removes this user's directories whose supervisor was killed, as by Slurm's final SIGKILL."""
+    for directory in glob.glob(f"{glob.escape(base)}/seqsync-????????"):
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            folder = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+            stack.callback(os.close, folder)
+            if os.fstat(folder).st_uid == os.getuid() and lock_mark() in os.listdir(folder):
+                fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                shutil.rmtree(directory)
 
 
 def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
@@ -201,6 +219,7 @@ def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
     base = tempfile.gettempdir() if len(os.fsencode(tempfile.gettempdir())) <= 64 else "/tmp"
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="seqsync-", dir=base))
     protect_from_cleaners(directory)
+    remove_abandoned(base)
     node = {"directory": directory, "address": address}
     if address is not None:
         node["port"] = reserve_ports(address, stack)

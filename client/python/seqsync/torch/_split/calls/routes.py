@@ -231,12 +231,13 @@ class _Route:
         model = self._model
         holding.release("another call")
         needs_turns = self._step is not None or self._has_gradients or not self._surely_fits()
+        place = "" if self._step else source_line()
         if self._step:
             seconds = max(compat.group_timeouts(), default=offers.LONG_WAIT_SECONDS)
             result = model.meetings.offer(self._offered, needs_turns, seconds)
         else:
             seconds = offers.LONG_WAIT_SECONDS if self._seems_to_train() else offers.WAIT_SECONDS
-            result = model.meetings.offer(self._offered, needs_turns, seconds, source_line())
+            result = model.meetings.offer(self._offered, needs_turns, seconds, place, place)
         if result.needs_turns:
             return (yield from self._run_accepted())
         self._whole = note.short_call(self._name, model)
@@ -246,7 +247,7 @@ class _Route:
             self._warn_if_long(reason)
             self._whole = note.whole_call(self._name, reason, "Make this call on all ranks.")
         if result.may_be_late and needs_turns and model.failures.can_restart():
-            return (yield from self._run_whole_if_it_fits())
+            return (yield from self._run_whole_if_it_fits(place=place))
         return (yield from self._run_whole())
 
     def _seems_to_train(self) -> bool:
@@ -269,7 +270,7 @@ class _Route:
         samples = tokens.samples_in(self._inputs)
         return fitting.fit(self._model, self._module, sizes, samples, False)
 
-    def _run_whole_if_it_fits(self, heads: Sequence[nn.Linear] = ()) -> Wrapping:
+    def _run_whole_if_it_fits(self, heads: Sequence[nn.Linear] = (), place: str = "") -> Wrapping:
         """Runs the call whole. If memory runs out, it is offered again to the other ranks."""
         restore_streams = streams.snapshot(device_of(self._module, ()))
         saved = SavedState(Reach(self._module, self._inputs.values()), set(), LargeCache())
@@ -284,7 +285,8 @@ class _Route:
             if writes is None or saved.unsaved_writes(self._inputs) != writes:
                 raise
             failures.free_activations(error)
-            if self._model.meetings.offer(self._offered, True, offers.LONG_WAIT_SECONDS).why_alone:
+            seconds = offers.LONG_WAIT_SECONDS
+            if self._model.meetings.offer(self._offered, True, seconds, place=place).why_alone:
                 raise
         saved.restore()
         with torch.inference_mode():

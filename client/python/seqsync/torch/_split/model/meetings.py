@@ -45,7 +45,12 @@ class Meetings:
         self._alone_since: dict[str, int] | None = None  # the collectives begun by then
 
     def offer(
-        self, module: nn.Module, needs_turns: bool, seconds: float, line: str | None = None
+        self,
+        module: nn.Module,
+        needs_turns: bool,
+        seconds: float,
+        line: str | None = None,
+        place: str = "",
     ) -> offers.OfferResult:
         """Offers a call of `module` to the ranks that would meet for it. See `offers.offer`."""
         self.offered.add(module)
@@ -57,7 +62,7 @@ class Meetings:
         kind = f"{job} {self._model.name_of(module)} {module.training} {torch.is_grad_enabled()}"
         needs_all_groups = self._model.adapter is None or self._model.communicates
         size = torch.distributed.get_world_size() if needs_all_groups else self._model.run.size()
-        return offers.offer(kind, size, needs_turns, seconds, line)
+        return offers.offer(kind, size, needs_turns, seconds, line, place)
 
     def offer_backward(
         self, number: int, line: str, reason: Meeting = Meeting.BACKWARD

@@ -8,6 +8,10 @@ in the launcher's store. Once all ranks have done so, the offer is accepted. Unt
 A thread of each rank posts how many collectives that rank has begun. A rank that has begun one more
 than the offering rank has passed the call, and so has a rank that has ended. Only a rank that shows
 no such sign, as when it waits for a file, is waited for by the clock.
+
+Offers match by their line, so that one rank's sample does not take the place of a common call.
+If ranks offer one module at different lines, a call that fits whole gives way. If none does, they
+are taken for the same call.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ import atexit
 import contextlib
 import itertools
 import json
+import math
 import os
 import threading
 import time
@@ -26,6 +31,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from seqsync import _patches, _waits
+from seqsync._launching import attempt
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 
@@ -44,14 +50,22 @@ class OfferResult(NamedTuple):
     why_alone: str | None = None
     needs_turns: bool = False
     may_be_late: bool = False  # a missing rank has shown no sign, and so may still come
+    other_place: str | None = None  # at which another rank offers the same kind of call
 
 
 class _Open(NamedTuple):
     """Describes an open offer. If two ranks have different ones, the lesser is withdrawn."""
 
-    was_accepted: bool  # an earlier one of its kind
-    key: str
+    was_accepted: bool  # an earlier one with its key
+    is_needed: bool  # unlike a call of the script that fits whole
+    is_of_other_rank: bool  # than rank 0, which makes most lone calls
+    kind: str
+    place: str
     full_count: int  # of the counter, once all ranks have come
+
+    @property
+    def key(self) -> str:
+        return f"{self.kind}/{self.place}"
 
 
 class _Offers:
@@ -105,7 +119,13 @@ class _Offers:
     # Offering
 
     def offer(
-        self, kind: str, size: int, needs_turns: bool, seconds: float, line: str | None = None
+        self,
+        kind: str,
+        size: int,
+        needs_turns: bool,
+        seconds: float,
+        line: str | None = None,
+        place: str = "",
     ) -> OfferResult:
         """Offers a call, and waits until that is accepted or withdrawn.
 
@@ -116,42 +136,54 @@ class _Offers:
                 meet in a collective before their next offer of this kind.
             seconds: The longest wait for a rank that shows no sign.
             line: That of the call. With it, a wait that was in vain there is not repeated.
+            place: The line by which offers of one kind match.
         """
         first = dist.get_rank() // size * size
-        key = f"{size}/{first}/{kind}"
+        ranks = range(first, first + size)
         site = zlib.crc32(f"{os.path.basename(line)} {kind}".encode()) if line else None
         if site is not None and site not in self._sites:
             self._sites.append(site)
         try:
-            result = self._offer(key, range(first, first + size), needs_turns, seconds, site)
+            result = OfferResult(other_place=os.path.basename(place))
+            for _ in ranks:
+                if result.other_place is None:
+                    break
+                own = self._enter(f"{size}/{first}/{kind}", result.other_place, size, needs_turns)
+                result = self._await_answer(own, ranks, seconds, site)
         except dist.DistError:
             self._can_offer = False  # PyTorch would log each further attempt
             return OfferResult("the process with the launcher's store has ended")
         if not result.why_alone:
             self._timeouts = deque((x for x in self._timeouts if x != site), _REMEMBERED)
-            if key not in self._accepted:
-                self._accepted.append(key)
+            if own.key not in self._accepted:
+                self._accepted.append(own.key)
         return result
 
-    def _offer(
-        self, key: str, ranks: range, needs_turns: bool, seconds: float, site: int | None
-    ) -> OfferResult:
+    def _enter(self, kind: str, place: str, size: int, needs_turns: bool) -> _Open:
+        """Adds this rank to the counter."""
         store = _store()
-        size = len(ranks)
+        key = f"{kind}/{place}"
         if needs_turns:  # before the offer, so that every rank sees it
             store.set(f"{key}/long", str(store.add(key, 0) // size))
         count = store.add(key, 1)
-        number = (count - 1) // size
-        own = _Open(key in self._accepted, key, (number + 1) * size)
-        if count < own.full_count:
-            self._open = own
+        full_count = math.ceil(count / size) * size
+        is_needed = needs_turns or not place
+        own = _Open(key in self._accepted, is_needed, dist.get_rank() > 0, kind, place, full_count)
+        self._open = own if count < full_count else None
+        return own
+
+    def _await_answer(
+        self, own: _Open, ranks: range, seconds: float, site: int | None
+    ) -> OfferResult:
+        if self._open:
             try:
                 withdrawal = self._wait(own, ranks, seconds, site)
             finally:
                 is_withdrawn = self._close(own)
             if withdrawal and is_withdrawn:
                 return withdrawal
-        return OfferResult(needs_turns=int(store.compare_set(f"{key}/long", "", "-1")) == number)
+        latest_long = int(_store().compare_set(f"{own.key}/long", "", "-1"))
+        return OfferResult(needs_turns=latest_long == own.full_count // len(ranks) - 1)
 
     def _wait(
         self, own: _Open, ranks: range, seconds: float, site: int | None
@@ -168,8 +200,9 @@ class _Offers:
             counts, other, sites = json.loads(post)
             if any(counts.get(name, 0) > count for name, count in progress.items()):
                 return OfferResult(f"rank {rank} has gone on without it")
-            if other and _must_give_way(own, _Open(*other)):
-                return OfferResult(f"rank {rank} makes another call")
+            if other and _must_give_way(own, other := _Open(*other)):
+                place = other.place if own.is_needed and other.kind == own.kind else None
+                return OfferResult(f"rank {rank} makes another call", other_place=place)
             _waits.note_wait()
             waited = _waits.running_time() - start
             if waited > seconds and site is not None:
@@ -269,8 +302,7 @@ def _must_give_way(own: _Open, other: _Open) -> bool:
 
 def _store() -> Any:
     """Returns the script's store. torchrun may keep its contents over a restart."""
-    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-    return compat.store_for(f"offers/{attempt}")
+    return compat.store_for(f"offers/{attempt.name}")
 
 
 _offers = _Offers()

@@ -32,6 +32,7 @@ from types import FrameType
 import torch.distributed as dist
 
 from seqsync import _patches
+from seqsync._launching import attempt
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._split import phases
 
@@ -193,13 +194,13 @@ def _watch_optimizers() -> None:
 def _post(key: str, value: float) -> None:
     with contextlib.suppress(RuntimeError):  # The same signal may have ended the store's process.
         if dist.is_initialized():
-            compat.store_for("signals").set(key, str(value))
+            compat.store_for(f"signals/{attempt.name}").set(key, str(value))
 
 
 def _posted(key: str) -> float:
     with contextlib.suppress(RuntimeError):
         if dist.is_initialized():
-            return float(compat.store_for("signals").compare_set(key, "", "0"))
+            return float(compat.store_for(f"signals/{attempt.name}").compare_set(key, "", "0"))
     return 0
 
 
