@@ -69,6 +69,12 @@ class Prefixed(Net):
         return super().forward(x + past[0][0][:, :1])
 
 
+class WithScores(Net):
+    def forward(self, x, past):
+        keys, values = past[0]
+        return super().forward((self.first(x) @ keys.mT).softmax(-1) @ values)
+
+
 def check_peaks(folder):
     join(folder)
     plain = peak_of_rollout()
@@ -83,6 +89,15 @@ def check_peaks(folder):
         job.batch(1 << 18), [[job.batch(1 << 17) for _ in "kv"] for _ in range(2)]
     ).sum().backward()
     assert PROBES["own tokens"] < 0.6 * PROBES["tokens"]  # since this turn saves more
+
+    model = job.wrap(WithScores)  # whose first call shows that it keeps far more than was estimated
+    past = [[job.batch(1 << 17) for _ in "kv"] for _ in range(2)]
+    with warned() as texts:
+        for _ in range(3):
+            PROBES.clear()
+            model(job.batch(4096), past).sum().backward()
+    assert PROBES["own tokens"] < 0.6 * PROBES["tokens"]
+    assert not any(OUTWEIGHS in text for text in texts), texts
 
 
 @pytest.mark.thorough

@@ -67,9 +67,12 @@ def _has_large_cache(limits: Limits, module: nn.Module, inputs: Inputs, ranks: i
     tokens = max(map(_tokens_in, others.values()))
     classes = max((x.out_features for x in module.modules() if isinstance(x, nn.Linear)), default=0)
     of_token = max(layers, 1) * limits.transformer.width * FEATURE_BYTES + classes * LOGIT_BYTES
-    return _CACHE_COPIES * _bytes_of(tensors_of(caches).values()) > tokens * of_token * (
-        1 - 1 / ranks
-    )
+    return not (limits.exceeds_estimate or would_gain(tokens * of_token, caches, ranks))
+
+
+def would_gain(activations: float, copied: Inputs, ranks: int) -> bool:
+    """Returns whether a turn saves more of these bytes than it needs for `copied` arguments."""
+    return activations * (1 - 1 / ranks) >= _CACHE_COPIES * _bytes_of(tensors_of(copied).values())
 
 
 def _is_state_of_layers(x: object, layers: int) -> bool:

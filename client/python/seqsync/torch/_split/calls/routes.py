@@ -19,6 +19,7 @@ from torch import nn
 from seqsync.errors import Error
 from seqsync.torch._core import streams
 from seqsync.torch._core.consistency import differences
+from seqsync.torch._core.gpu.allocator import allocator_bytes
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._internals.tree import device_of
@@ -29,7 +30,7 @@ from seqsync.torch._models.module_tree import is_trainable
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import fitting, parts, rule
+from seqsync.torch._split.calls import fitting, large_arguments, parts, rule
 from seqsync.torch._split.calls.beginning import begin
 from seqsync.torch._split.memory import note
 from seqsync.torch._split.model import failures
@@ -357,8 +358,7 @@ class _Route:
                 return results.pop()
             self._whole = note.short_call(self._name, model)
             if reason := self._state.why_no_saving:
-                self._note_whole(reason)
-                model.say_once(f"a call of {self._name} runs unsplit, since {reason}")
+                return (yield from self._run_with_large_arguments(reason, plan))
             if plan.may_fail:
                 result = yield from self._run_whole_if_it_fits(plan.heads)
                 self._serve_failed_calls()
@@ -368,6 +368,22 @@ class _Route:
             model.short_calls.awaiting.add(result)
             return result
         return (yield from self._run_as_script(obstacle))
+
+    def _run_with_large_arguments(self, reason: str, plan: TurnPlan) -> Wrapping:
+        """Runs a training call whole, and lets the allocator check that a turn would not pay."""
+        model = self._model
+        self._note_whole(reason)
+        device = streams.device_of(model.runtime.device)
+        before = allocator_bytes(device, "allocated")
+        with head.deferring(plan.heads):
+            result = yield from self._run_whole()
+        model.short_calls.awaiting.add(result)
+        kept = allocator_bytes(device, "allocated") - before
+        if large_arguments.would_gain(kept, self._inputs, model.run.size()):
+            model.short_calls.limits(self._module, True).exceeds_estimate = True
+        else:
+            model.say_once(f"a call of {self._name} runs unsplit, since {reason}")
+        return result
 
     def _take_turns(self) -> tuple[TurnPlan | None, list[object]]:
         """Returns the plan, and the call's result unless all calls are to run whole."""

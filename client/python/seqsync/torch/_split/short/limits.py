@@ -66,6 +66,7 @@ class Limits:
     def __init__(self, module: nn.Module) -> None:
         self.transformer = AssumedTransformer.like(module)
         self.token_share = 1.0  # of its tokens that reach the layers, as after a speech frontend
+        self.exceeds_estimate = False  # as a whole call with a cache has shown
         self.kinds: dict[Hashable, _Measured] = {}  # see `select`
         self._selected = _Measured()
         self._counts = TokenCounts()
