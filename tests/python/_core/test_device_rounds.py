@@ -14,9 +14,12 @@ from torch import nn
 
 from seqsync.torch import Context, Mask, Speeds
 from seqsync.torch._core.attention.device import DeviceSite
+from seqsync.torch._core.attention.head_exchange import new_indices
 from seqsync.torch._kernels import blockwise
 from seqsync.torch._plan import schedule, segments
 from seqsync.torch._plan.indices import Ranges
+
+CPU = torch.device("cpu")
 
 
 @pytest.mark.parametrize("many", [128, pytest.param(512, marks=pytest.mark.thorough)])
@@ -47,8 +50,8 @@ def pairs_of(calls, queries, keys):
     """How often the kernels show each key to each query."""
     seen = torch.zeros(queries, keys, dtype=torch.int64)
     for call in calls:
-        rows = torch.arange(queries) if call.rows is None else call.rows.indices
-        columns = torch.arange(keys) if call.keys is None else call.keys.indices
+        rows = torch.arange(queries) if call.rows is None else new_indices(call.rows, CPU)
+        columns = torch.arange(keys) if call.keys is None else new_indices(call.keys, CPU)
         assert len(rows.unique()) == len(rows)
         rows = rows.split(call.q_starts.diff().tolist())
         columns = columns.split(call.k_starts.diff().tolist())

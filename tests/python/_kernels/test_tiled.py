@@ -83,7 +83,7 @@ def test_keys_are_streamed_only_to_a_kernel_that_can_take_them(ranks, monkeypatc
 
 def test_other_devices_are_refused():
     with pytest.raises(seqsync.UnsupportedError, match="'meta' is not supported: use"):
-        HostKernels.choose(torch.device("meta"), None, False)
+        HostKernels.choose(torch.device("meta"), False)
 
 
 def kernels(flags):

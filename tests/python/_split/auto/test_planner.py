@@ -52,7 +52,7 @@ def plans():
         transformer, rates = model
         costs = [cost_of_turn(transformer, count, 1, 16 * count) for count in tokens]
         calls = runtime.jobs.current.plan_turns(costs, rates, size, [fit] * 4, 0, 2)
-        return [len(call.ranks) for call in calls]
+        return [len(ranks) for ranks in calls]
 
     assert ranks_of(LLAMA_8B, [4096, 500, 500, 500]) == [1, 1, 1, 1]
     assert ranks_of(LLAMA_8B, [16384, 500, 500, 500]) == [4, 1, 1, 1]

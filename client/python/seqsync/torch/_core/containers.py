@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import functools
@@ -73,6 +74,14 @@ def attributes_of(value: object) -> dict[Attribute, object]:
 def _slots(kind: type) -> list[types.MemberDescriptorType]:
     members = (x for base in kind.__mro__ if "__slots__" in vars(base) for x in vars(base).values())
     return [x for x in members if isinstance(x, types.MemberDescriptorType)]
+
+
+def closure_values(function: types.FunctionType) -> list[Any]:
+    values = []
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # the variable has no value yet
+            values.append(cell.cell_contents)
+    return values
 
 
 def _add_public_attributes(items: dict[Any, object], container: object) -> None:

@@ -10,16 +10,12 @@ from torch import Tensor
 from seqsync import _c
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._plan import shapes
-from seqsync.torch._transport.base import Exchange, Transport
-from seqsync.torch._transport.host import HostExchange, HostTransport
+from seqsync.torch._transport.base import Exchange
+from seqsync.torch._transport.host import HostExchange
 from seqsync.torch._transport.memory import on_host
 
 SPLITS = tuple(shapes.SPLITS)
 STREAMS = True
-
-
-def serves(device: torch.device, transport: Transport) -> bool:
-    return device.type == "cpu" and isinstance(transport, HostTransport)
 
 
 def is_streamed(kv: Exchange) -> bool:

@@ -120,8 +120,7 @@ class Comparison:
     def _check_without_dropout(self) -> str:
         with model_state.evaluating(self.model):
             _, difference = self._compare()
-        if difference is not None:
-            with model_state.evaluating(self.model):
+            if difference is not None:
                 raise self._mismatch(difference)
         warn(
             "verify has compared the model in eval() mode only: in training mode the runs "

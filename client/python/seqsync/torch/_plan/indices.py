@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import functools
-
 import torch
 from torch import Tensor
 from torch.nn import functional as F
@@ -40,11 +38,6 @@ class Ranges:
     def up_to(cls, count: int) -> Ranges:
         return cls(*torch.tensor([[0], [count]], device="cpu"))
 
-    @functools.cached_property
-    def indices(self) -> Tensor:
-        indices = expand(self.first, self.count)
-        return indices.flip(0) if self.is_reversed else indices
-
     def unless_all(self, count: int) -> Ranges | None:
         """Returns None if the list, whose indices are below `count`, is `range(count)`."""
         ascends = not self.is_reversed or count == 1
@@ -68,7 +61,7 @@ class Ranges:
         return self.offsets[at] + (values - self.first[at]).clamp(min=0).minimum(self.count[at])
 
     def take(self, positions: Ranges) -> Ranges:
-        """As `self.indices[positions.indices]`."""
+        """As `Tensor.take`."""
         wanted = as_array(positions.first), as_array(positions.count)
         own = as_array(self.offsets), as_array(self.offsets + self.count)
         _, at, start, count = map(torch.from_numpy, cut_ranges(*wanted, *own))

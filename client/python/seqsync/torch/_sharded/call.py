@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from seqsync import _packages
+from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.call import Call
 from seqsync.torch._core.context import Context
@@ -296,15 +297,9 @@ class SplitCall(Call):
             raise with_remedy from None
 
 
-@contextlib.contextmanager
-def agreed() -> Iterator[None]:
+def agreed() -> contextlib.AbstractContextManager[None]:
     """Marks code that all ranks are known to run, so that its operators need no comparison."""
-    previous = running.is_agreed
-    running.is_agreed = True
-    try:
-        yield
-    finally:
-        running.is_agreed = previous
+    return patched(running, "is_agreed", True)
 
 
 def may_split() -> bool:

@@ -150,7 +150,7 @@ def add_up(call: SplitCall, x: Tensor) -> Tensor:
         return call.group.sum(grad)
 
     wide = torch.promote_types(x.dtype, torch.float32) if x.is_floating_point() else torch.int64
-    _count_bytes(call, x.nbytes)
+    count_bytes(call, x.nbytes)
     with call.reading():
         total = linear_map(x.to(wide), compat.unrecorded(call.group.sum), adjoint)
     return foreign.mark_covered(total).to(x.dtype)
@@ -197,7 +197,7 @@ def _is_counted(call: SplitCall) -> bool:
     return call.group.size > 1 and not compat.in_backward()
 
 
-def _count_bytes(call: SplitCall, nbytes: int) -> None:
+def count_bytes(call: SplitCall, nbytes: int) -> None:
     if _is_counted(call):
         call.bytes_moved += nbytes
         call.count_exchange()
@@ -296,7 +296,7 @@ def _as_whole(
     whole = _from_transport(_from_rows(rows, axes, placement.shape), dtype)
     if _is_counted(call):
         local_bytes = placement.count * rows[:1].nbytes
-        _count_bytes(call, whole.nbytes - local_bytes)
+        count_bytes(call, whole.nbytes - local_bytes)
         call.count_gather(whole.nbytes)
     if strides:
         strides = geometry.compact(shape, strides)
@@ -313,7 +313,7 @@ def _move(call: SplitCall, shape: Sequence[int], source: Split, target: Split, x
     before = widen(call, source, axes, shape).layout
     after = widen(call, target, axes, shape).layout
     rows = before.move(as_rows(_for_transport(x), axes), after)
-    _count_bytes(call, before.received(after) * rows[:1].nbytes)
+    count_bytes(call, before.received(after) * rows[:1].nbytes)
     shard = _from_rows(rows, axes, _local_sizes(target, axes, shape))
     return _from_transport(shard, x.dtype)
 
@@ -334,7 +334,7 @@ def _switch(
     if not after.is_sorted:
         rows = rows.index_select(0, upload(after.layout.order, x.device))
     rows = call.group.exchange(rows.flatten(), send, receive)
-    _count_bytes(call, (sum(receive) - receive[call.group.rank]) * x.itemsize)
+    count_bytes(call, (sum(receive) - receive[call.group.rank]) * x.itemsize)
 
     # Join the chunks of all ranks along the old axis, and put its indices in order.
     shapes = [(after.count, count, *rest) for count in before.layout.counts]

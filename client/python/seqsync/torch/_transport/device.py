@@ -214,38 +214,8 @@ class DeviceTransport(HostTransport):
         sent = sum(map(operator.mul, outgoing, entry.leaving))
         return int(sent - sum(map(operator.mul, incoming, entry.arriving)))
 
-    def start_all_to_all(
-        self,
-        x: Tensor,
-        send: Sequence[int],
-        receive: Sequence[int],
-        ranks: range,
-        key: Hashable = None,
-    ) -> Callable[[], Tensor]:
-        """Starts an all-to-all among `ranks`, on their own communicator. The result waits for it.
-
-        `send` and `receive` have the rows for each of `ranks`. All ranks of the job call this, each
-        with its part of one partition, such as its head group.
-
-        With a `key`, the exchange may be logged. Exchanges with equal keys and shapes of a row must
-        have equal sizes on every rank, and all ranks must find the same keys equal.
-        """
-        return self._start_exchange(x, send, receive, ranks, exchanges.all_to_all, key)
-
-    def start_transfers(
-        self,
-        x: Tensor,
-        send: Sequence[int],
-        receive: Sequence[int],
-        ranks: range,
-        key: Hashable = None,
-    ) -> Callable[[], Tensor]:
-        """Like `start_all_to_all`, by sends and receives. Ranks without rows for each other do not
-        wait for each other, and rows that stay in a node take the communicator of that node."""
-        return self._start_exchange(x, send, receive, ranks, exchanges.transfers, key)
-
     @unrecorded
-    def _start_exchange(
+    def start_exchange(
         self,
         x: Tensor,
         send: Sequence[int],
@@ -254,6 +224,14 @@ class DeviceTransport(HostTransport):
         launch: Callable[[Communicators, Bytes], Callable[[], None]],
         key: Hashable = None,
     ) -> Callable[[], Tensor]:
+        """Starts `launch`, a function of exchanges.py, among `ranks`. The result waits for it.
+
+        `send` and `receive` have the rows for each of `ranks`. All ranks of the job call this, each
+        with its part of one partition, such as its head group.
+
+        With a `key`, the exchange may be logged. Exchanges with equal keys and shapes of a row must
+        have equal sizes on every rank, and all ranks must find the same keys equal.
+        """
         if len(ranks) == 1:
             self._agree(None, None)
             return functools.partial(_copy, x.detach())
@@ -315,14 +293,14 @@ class DeviceTransport(HostTransport):
         if not self._moves(x):
             return super().all_to_all(x, send, receive)
         is_in_node = self.size == 1 or len(self._communicators(x.device).node) == self.size
-        start = self.start_all_to_all if is_in_node else self.start_transfers
-        return start(x, send, receive, range(self.size))()
+        launch = exchanges.all_to_all if is_in_node else exchanges.transfers
+        return self.start_exchange(x, send, receive, range(self.size), launch)()
 
     def all_gather(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         if not self._moves(x):
             return super().all_gather(x, counts)
         send = [len(x)] * self.size
-        return self._start_exchange(x, send, counts, range(self.size), exchanges.all_gather)()
+        return self.start_exchange(x, send, counts, range(self.size), exchanges.all_gather)()
 
     def reduce_scatter(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         if not self._moves(x):

@@ -16,6 +16,7 @@ from seqsync.torch._transport.communicator import Bytes, Communicators
 
 
 def all_to_all(links: Communicators, data: Bytes) -> Callable[[], None]:
+    """An all-to-all on the communicator of `data.ranks`."""
     arguments = data.result, data.source, data.arriving, data.leaving, dist.AllToAllOptions()
     return links.of(data.ranks).start("alltoall_base", *arguments)
 
@@ -28,7 +29,10 @@ def all_gather(links: Communicators, data: Bytes) -> Callable[[], None]:
 
 
 def transfers(links: Communicators, data: Bytes) -> Callable[[], None]:
-    """An all-to-all without empty messages, which would make distant ranks wait for each other."""
+    """An all-to-all without empty messages, which would make distant ranks wait for each other.
+
+    Rows that stay in a node take the communicator of that node.
+    """
     return _start_transfers(links, data, torch.split(data.source, data.leaving))
 
 

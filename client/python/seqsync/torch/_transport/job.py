@@ -8,7 +8,6 @@ import functools
 import math
 import operator
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -44,14 +43,6 @@ _SPIKE = 4
 _GROWTH = 1.25
 _MEMORY_BANDWIDTH = 5e9  # bytes per second that a rank on a CPU copies from shared memory
 _tile_fields = operator.attrgetter(*Tile._fields)
-
-
-class CallGroup(NamedTuple):
-    """The ranks that compute a call, and its predicted time on them and on its owner alone."""
-
-    ranks: range
-    seconds: float
-    whole_seconds: float
 
 
 class Job:
@@ -274,7 +265,7 @@ class Job:
         self.session.call("step_commit", step, ctypes.byref(report), None)
 
     @ranged("plan")
-    def plan_calls(self, costs: Sequence[Sequence[int]], rates: Sequence[float]) -> list[CallGroup]:
+    def plan_calls(self, costs: Sequence[Sequence[int]], rates: Sequence[float]) -> list[range]:
         """The group of each rank's call, from the fields of `_c.CallCost` and `_c.CallRates`."""
         return self._plan("calls_plan", costs, ctypes.byref(_c.CallRates(*map(int, rates))))
 
@@ -287,7 +278,7 @@ class Job:
         fits_whole: Sequence[bool],
         weight_bytes: int,
         least_size: int,
-    ) -> list[CallGroup]:
+    ) -> list[range]:
         """Likewise, with the fields of `_c.Turns`."""
         turns = _c.Turns(weight_bytes, bytes(fits_whole), group_size)
         speeds = _c.CallRates(*map(int, rates))
@@ -306,15 +297,12 @@ class Job:
             return False
         return True
 
-    def _plan(self, name: str, costs: Sequence[Sequence[int]], *rules: object) -> list[CallGroup]:
+    def _plan(self, name: str, costs: Sequence[Sequence[int]], *rules: object) -> list[range]:
         size = self.session.world_size
         described = (_c.CallCost * size)(*(_c.CallCost(*cost) for cost in costs))
         groups = (_c.CallGroup * size)()
         self.session.call(name, self.session, described, *rules, groups)
-        return [
-            CallGroup(range(x.first_rank, x.first_rank + x.rank_count), x.seconds, x.whole_seconds)
-            for x in groups
-        ]
+        return [range(x.first_rank, x.first_rank + x.rank_count) for x in groups]
 
 
 def _shapes(buckets: Sequence[Bucket]) -> list[_c.BucketShape]:

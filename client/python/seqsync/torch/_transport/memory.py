@@ -33,6 +33,10 @@ def borrow(address: int | None, shape: tuple[int, ...], dtype: torch.dtype) -> t
     return torch.frombuffer((ctypes.c_char * size).from_address(address), dtype=dtype).view(shape)
 
 
+def upcast(x: torch.Tensor) -> torch.Tensor:
+    return x.to(torch.promote_types(x.dtype, torch.float32))
+
+
 def on_host(tensor: torch.Tensor, dtype: torch.dtype | None = None) -> torch.Tensor:
     """`tensor` as contiguous host memory that C can read. It is copied only where necessary."""
     return tensor.detach().to("cpu", dtype).resolve_conj().resolve_neg().contiguous()

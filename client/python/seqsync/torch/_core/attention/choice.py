@@ -10,7 +10,7 @@ import torch
 from seqsync.errors import UnsupportedError
 from seqsync.torch._kernels import Kernel, native, tiled, varlen
 from seqsync.torch._plan.shapes import Layer
-from seqsync.torch._transport.base import Exchange, Transport
+from seqsync.torch._transport.base import Exchange
 
 
 class HostKernels(NamedTuple):
@@ -20,15 +20,13 @@ class HostKernels(NamedTuple):
     streamed: Kernel | None = None  # replaces a default that cannot take streamed K/V
 
     @classmethod
-    def choose(
-        cls, device: torch.device, transport: Transport, torch_is_faster: bool
-    ) -> HostKernels:
+    def choose(cls, device: torch.device, torch_is_faster: bool) -> HostKernels:
         """Returns PyTorch's kernels (`tiled`), the C library's (`native`), or both."""
         if device.type not in ("cpu", "cuda"):
             raise UnsupportedError(
                 f"attention on device '{device.type}' is not supported: use CUDA or the CPU"
             )
-        if not native.serves(device, transport) or os.environ.get("SEQSYNC_STAGING") == "1":
+        if device.type == "cuda" or os.environ.get("SEQSYNC_STAGING") == "1":
             return cls(tiled)
         requested = os.environ.get("SEQSYNC_KERNELS")
         prefers_torch = requested == "torch" if requested else torch_is_faster

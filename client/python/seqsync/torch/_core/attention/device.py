@@ -38,6 +38,7 @@ from seqsync.torch._plan.schedule import Round, Schedule
 from seqsync.torch._plan.segments import VarlenCall
 from seqsync.torch._plan.shapes import Layer
 from seqsync.torch._transport.device import DeviceTransport
+from seqsync.torch._transport.exchanges import all_to_all, transfers
 from seqsync.torch._transport.layout import Layout
 from seqsync.torch._transport.memory import upload
 from seqsync.torch._transport.ranges import ranged
@@ -97,14 +98,16 @@ class DeviceSite(NamedTuple):
         `name` tells it from the other exchanges of the schedule.
         """
         key = weakref.ref(self.schedule), name
-        return self.transport.start_all_to_all(x, send, receive, self.schedule.head_group, key)
+        ranks = self.schedule.head_group
+        return self.transport.start_exchange(x, send, receive, ranks, all_to_all, key)
 
     def start_round(
         self, name: Hashable, x: Tensor, send: Sequence[int], receive: Sequence[int]
     ) -> Callable[[], Tensor]:
         """Likewise for the sends and receives among the ranks that have the same heads."""
         key = weakref.ref(self.schedule), name
-        return self.transport.start_transfers(x, send, receive, self.schedule.same_heads, key)
+        ranks = self.schedule.same_heads
+        return self.transport.start_exchange(x, send, receive, ranks, transfers, key)
 
     def qkv_to_heads(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         """Returns this rank's heads of the head group's Q, K and V, side by side."""

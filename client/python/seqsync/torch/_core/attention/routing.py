@@ -237,7 +237,7 @@ def _host_kernels(
     torch_is_faster = False
     if is_cpu_bfloat16 and options.is_plain and may_pass_keys:
         torch_is_faster = step.jobs.current.hardware(step.group).torch_bfloat16
-    return HostKernels.choose(device, step.group.transport, torch_is_faster)
+    return HostKernels.choose(device, torch_is_faster)
 
 
 @unrecorded

@@ -137,8 +137,4 @@ def _captured(function: Any) -> Iterator[object]:
         yield function.__self__
     else:
         yield function.__defaults__
-        for cell in function.__closure__ or ():
-            try:
-                yield cell.cell_contents
-            except ValueError:  # the variable has no value yet
-                continue
+        yield from containers.closure_values(function)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import abc
 import argparse
-import contextlib
 import functools
 import sys
 import types
@@ -106,17 +105,11 @@ def bound_values(function: object) -> list[Any]:
 
 
 def _bound_directly(function: Any) -> list[Any]:
-    bound: list[Any] = []
     if isinstance(function, functools.partial):
-        bound += [function.func, *function.args, *function.keywords.values()]
-    elif isinstance(function, types.MethodType):
-        bound += [function.__self__, function.__func__]
-    else:
-        bound += function.__defaults__ or ()
-        for cell in function.__closure__ or ():
-            with contextlib.suppress(ValueError):  # the variable has no value yet
-                bound.append(cell.cell_contents)
-    return bound
+        return [function.func, *function.args, *function.keywords.values()]
+    if isinstance(function, types.MethodType):
+        return [function.__self__, function.__func__]
+    return [*(function.__defaults__ or ()), *containers.closure_values(function)]
 
 
 @functools.lru_cache(maxsize=1024)

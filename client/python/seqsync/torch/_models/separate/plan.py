@@ -36,7 +36,7 @@ def plan(
     """Returns the subgroup of each rank's call. All ranks pass the same `costs`. Collective."""
     if Cost() in costs:  # a call of unknown cost may be the longest, so none is split
         costs = [Cost()] * len(costs)
-    return [call.ranks for call in job.plan_calls(costs, job.rates(group, speeds, device))]
+    return job.plan_calls(costs, job.rates(group, speeds, device))
 
 
 def order(subgroups: Sequence[range]) -> list[int]:

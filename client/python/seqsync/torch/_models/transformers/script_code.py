@@ -22,6 +22,7 @@ from torch import nn
 from transformers import GenerationMixin, PreTrainedModel
 
 from seqsync import _packages
+from seqsync.torch._core.containers import closure_values
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.hooks import is_of_script
 from seqsync.torch._models.transformers import sources
@@ -186,11 +187,7 @@ def in_model(model: nn.Module) -> str | None:
 
 def closure_of(function: FunctionType) -> Iterator[object]:
     """Yields the values that `function` has captured, with tuples and lists unpacked."""
-    for cell in function.__closure__ or ():
-        try:
-            value = cell.cell_contents
-        except ValueError:  # the variable is not assigned
-            continue
+    for value in closure_values(function):
         if isinstance(value, tuple | list):
             yield from value
         else:

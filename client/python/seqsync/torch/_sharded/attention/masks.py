@@ -50,20 +50,13 @@ _recognized = WeakIdKeyDictionary()  # the latest `Keys` of each living mask
 class Keys:
     """A query sees the `valid` keys from `low` up to `high`. All are [samples or 1, tokens]."""
 
-    def __init__(
-        self,
-        low: Tensor,
-        high: Tensor,
-        valid: Tensor,
-        gives_zeros: bool = True,
-        margin: float = math.inf,
-    ) -> None:
+    def __init__(self, low: Tensor, high: Tensor, valid: Tensor, gives_zeros: bool = True) -> None:
         self.low = low
         self.high = high
         self.valid = valid
         self.samples, self.tokens = low.shape
         self.gives_zeros = gives_zeros  # for a query without keys
-        self.margin = margin  # by which the mask lowers the scores of all other keys, at least
+        self.margin = math.inf  # by which the mask lowers the scores of all other keys, at least
 
     @staticmethod
     def plain(tokens: int, causal: bool) -> Keys:

@@ -20,7 +20,7 @@ from seqsync.torch._sharded.kernels.gradients import Gradients
 from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, KernelCall
 from seqsync.torch._sharded.kernels.run import begin_split, wrap_results
 from seqsync.torch._sharded.kernels.split import KernelSplit, choose_split
-from seqsync.torch._transport.memory import upload
+from seqsync.torch._transport.memory import upcast, upload
 
 
 def split_rows(kernel: KernelCall, is_counted: Tensor) -> KernelSplit:
@@ -63,13 +63,9 @@ def add_shares(kernel: KernelCall, split: KernelSplit, result: Any, share: float
     results = list(result)
     for index, local in enumerate(result[: len(kernel.results)]):
         if kernel.results[index] == SUMMED and local is not None:
-            results[index] = moves.add_up(call, _widened(local) * share).to(local.dtype)
+            results[index] = moves.add_up(call, upcast(local) * share).to(local.dtype)
             kernel.results[index] = UNCHANGED
     return wrap_results(kernel, split, tuple(results))
-
-
-def _widened(x: Tensor) -> Tensor:
-    return x.to(torch.promote_types(x.dtype, torch.float32))
 
 
 def _protect_retained_graph(loss: Tensor, share: float, ranks: int) -> None:
@@ -82,7 +78,7 @@ def _protect_retained_graph(loss: Tensor, share: float, ranks: int) -> None:
     if loss.grad_fn is None:
         return
     # It is rounded as the gradient will be, so that their quotient is exactly 1.
-    factor = (torch.full_like(_widened(loss), ranks) * share).to(loss.dtype)
+    factor = (torch.full_like(upcast(loss), ranks) * share).to(loss.dtype)
 
     def remove_factor(grads: Gradients) -> Gradients:
         if not compat.may_retain_graph():

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.logits.formula import Transform
-from seqsync.torch._transport.memory import upload
+from seqsync.torch._transport.memory import upcast, upload
 
 _INTEGERS = torch.int32, torch.int64
 
@@ -54,7 +54,7 @@ def loss(
     columns = upload(columns, device)
 
     def merge(rows: Tensor, samples: Tensor) -> Tensor:
-        return _merge(rows.to(torch.promote_types(rows.dtype, torch.float32)), columns[samples])
+        return _merge(upcast(rows), columns[samples])
 
     merged = map_rows(merge, torch.arange(len(labels), device=device).expand(log_probs.shape[:-1]))
     targets = renumbered.to(targets.device)

@@ -20,7 +20,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync.torch._internals import compat
 from seqsync.torch._plan.runs import Array, Runs, as_array, indices_of, offsets_of
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
@@ -261,9 +260,8 @@ def _cached_plan(
 def _fetch_halos(call: SplitCall, route: Route, local: Tensor, axis: int) -> Tensor | None:
     with call.reading():
         arrived = route.exchange(local, axis)
-    if arrived is not None and not compat.in_backward():
-        call.bytes_moved += arrived.nbytes
-        call.count_exchange()
+    if arrived is not None:
+        moves.count_bytes(call, arrived.nbytes)
     return arrived
 
 

@@ -20,6 +20,7 @@ from torch import Tensor
 from seqsync.torch._internals.compat import raw_apply
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._transport.memory import upcast
 
 # Each block costs kernel launches, so there are few, and a small shard has only one.
 _BLOCKS_MAX = 8
@@ -66,10 +67,6 @@ class Normalization(NamedTuple):
         return means.repeat_interleave(self.group_size, 1)
 
 
-def _upcast(x: Tensor) -> Tensor:
-    return x.to(torch.promote_types(x.dtype, torch.float32))
-
-
 def _per_channel(values: Tensor | None, x: Tensor, default: float) -> Tensor:
     if values is None:
         values = x.new_full((x.shape[1],), default)
@@ -84,7 +81,7 @@ def _blocks(operands: tuple[Tensor, ...]) -> Iterator[tuple[slice, list[Tensor]]
     width = math.ceil(shard.shape[1] / count)
     for first in range(0, shard.shape[1], width):
         channels = slice(first, first + width)
-        yield channels, [_upcast(x[:, channels]) for x in operands]
+        yield channels, [upcast(x[:, channels]) for x in operands]
 
 
 def _pointwise(function: Callable[..., Tensor], dtype: torch.dtype, *operands: Tensor) -> Tensor:

@@ -28,9 +28,8 @@ def per_rank_stream(
 
     Its seed comes from the common generator, which advances by one number on every rank.
     """
-    seed = int(torch.randint(1 << 62, (), device="cpu"))
     call.runtime.dropout.other_masks += 1
-    return streams.seeded(device, seed, call.group.rank)
+    return streams.seeded(device, streams.draw_seed(), call.group.rank)
 
 
 def _empty_whole(x: Tensor) -> Tensor:

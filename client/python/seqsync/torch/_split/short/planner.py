@@ -69,7 +69,7 @@ class Planner:
             least = 0
         job = self._runtime.jobs.job_of(self._ranks)
         calls = job.plan_turns(costs, self._rates, size, fits_whole, self._weight_bytes, least)
-        return [len(call.ranks) for call in calls]
+        return [len(ranks) for ranks in calls]
 
 
 def _bytes_of_pass(module: nn.Module) -> int:
