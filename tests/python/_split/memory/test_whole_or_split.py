@@ -8,8 +8,9 @@ from gpu.support import warned
 from gpu.test_turns_in_call import WITHOUT_VALUES, compare_on_gpus, join
 from turns.support import launch as launch
 from turns.support import set_variable
+from turns.support import with_deepspeed as with_deepspeed
 
-from _split.support import PROBES, WIDTH, Job, Net, compare, error, expecting
+from _split.support import PROBES, WIDTH, Block, Job, Net, compare, error, expecting
 from _split.test_loops import needs_fsdp
 
 pytestmark = pytest.mark.slow
@@ -20,18 +21,62 @@ OUTWEIGHS = "to copy more memory than it saves: its argument"
 
 def in_eval_mode(job):
     """`compare` asserts that the tokens of its one step were split."""
-    model = job.wrap().eval()
+    model = job.wrap()
+    model.eval()
     job.train(model, lambda x, _: error(model(model(x)), x), steps=1)
 
 
 def with_a_small_cache(job):
-    model = job.wrap(Prefixed).eval()
+    model = job.wrap(Prefixed)
+    model.eval()
     job.train(model, lambda x, _: error(model(x, [[job.batch(1)]]), x), steps=1)
+
+
+class Inspected(Block):
+    """In eval mode, a turn fails in it on rank 0 alone, while the others go to the next layer."""
+
+    def forward(self, x):
+        x = super().forward(x)
+        if not self.training and torch.distributed.get_rank() == 0:
+            self.deviation = x.std().item()
+        return x
+
+
+class InspectedNet(Net):
+    def __init__(self):
+        super().__init__()
+        self.blocks.insert(1, Inspected())
+
+
+@expecting(warning="its turn has failed")
+def validation_with_gradients_first(job):
+    model = job.wrap(InspectedNet)
+    model.eval()
+    job.log += [model(job.batch()).mean().item() for _ in range(2)]
+    PROBES.clear()  # so that `compare` asserts that the training is split
+    model.train()
+    job.train(model, lambda x, _: error(model(x), x), steps=2)
+
+
+IN_EVAL_MODE = in_eval_mode, with_a_small_cache, validation_with_gradients_first
 
 
 @needs_fsdp
 def test_a_sharded_model_in_eval_mode(launch):
-    launch(compare, 2, [("FSDP2", in_eval_mode), ("FSDP2", with_a_small_cache)])
+    launch(compare, 2, [("FSDP2", loop) for loop in IN_EVAL_MODE])
+
+
+@needs_fsdp
+@pytest.mark.thorough
+def test_eval_mode_in_two_groups(launch):
+    launch(compare, 2, [("FSDP2", loop) for loop in IN_EVAL_MODE], workers=4)
+
+
+@pytest.mark.thorough
+def test_eval_mode_with_zero(launch, with_deepspeed, monkeypatch):
+    """ZeRO-2 has no vote between layers, so only the timeout ends rank 0's wait."""
+    monkeypatch.setenv("SEQSYNC_STEP_TIMEOUT", "30s")
+    launch(compare, 2, [(x, loop) for x in ("ZeRO-2", "ZeRO-3") for loop in IN_EVAL_MODE])
 
 
 class Streaming(Net):
@@ -55,7 +100,7 @@ def rollout(job):
 
 @pytest.mark.thorough
 def test_both_with_fsdp1(gpus, tmp_path):
-    gpus(compare_on_gpus, tmp_path, 2, [("FSDP1", in_eval_mode), ("FSDP1", rollout)])
+    gpus(compare_on_gpus, tmp_path, 2, [("FSDP1", loop) for loop in (*IN_EVAL_MODE, rollout)])
 
 
 def peak_of_rollout():
@@ -98,6 +143,13 @@ def check_peaks(folder):
             model(job.batch(4096), past).sum().backward()
     assert PROBES["own tokens"] < 0.6 * PROBES["tokens"]
     assert not any(OUTWEIGHS in text for text in texts), texts
+
+    # Three tensors of scores need 6 GiB, so even the first call fits only in a turn.
+    torch.cuda.empty_cache()
+    torch.cuda.set_per_process_memory_fraction((5 << 30) / torch.cuda.mem_get_info()[1])
+    PROBES.clear()
+    job.wrap(WithScores)(job.batch(4096), past).sum().backward()
+    assert PROBES["own tokens"] < 0.6 * PROBES["tokens"]
 
 
 @pytest.mark.thorough

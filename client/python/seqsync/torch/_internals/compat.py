@@ -777,10 +777,13 @@ def save_fsdp_phases(root: nn.Module) -> Callable[[], None]:
         for module, group in _fsdp_groups(root):
             holders += [group, cast(Any, module)._get_fsdp_state()]
         phases = [(holder, holder._training_state) for holder in holders]
+        roots = {x._state_ctx: x._state_ctx.iter_forward_root for x in holders[1::2]}
 
     def restore() -> None:
         for holder, phase in phases:
             holder._training_state = phase
+        for context, running_root in roots.items():
+            context.iter_forward_root = running_root
 
     return restore
 

@@ -18,11 +18,19 @@ from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.cost import TOKEN_ELEMENTS
 from seqsync.torch._split.model.watched import WatchedModel
+from seqsync.torch._split.short import room
 from seqsync.torch._split.short.demand import LOGIT_BYTES, layers_of
-from seqsync.torch._split.short.limits import FEATURE_BYTES, Limits, attention_kernels
+from seqsync.torch._split.short.limits import (
+    FEATURE_BYTES,
+    SCORE_BYTES,
+    Limits,
+    attention_kernels,
+    count_trained,
+)
 
 _LEAST_BYTES = 32 << 20
 _CACHE_COPIES = 3  # for the turn, for a replay, and for the model's writes on their way back
+_HEAD_SIZE = 128  # if a cache has no axis of heads
 _NEAR = 1.5  # times the inputs of the measured turn, up to which its saving is scaled
 
 
@@ -33,10 +41,11 @@ def why_whole(model: WatchedModel, module: nn.Module, inputs: Inputs) -> str | N
     if nbytes < _LEAST_BYTES or model.run.threshold() == 0:
         return None
     limits = model.short_calls.limits(module, True)
-    ranks = model.run.size()
-    if nbytes < _measured_saving(limits, tensors) and not _has_large_cache(
-        limits, module, inputs, ranks
-    ):
+    if limits.exceeds_estimate:
+        return None
+    is_unfrozen = count_trained(model.module) > limits.trained_weights  # and so it saves more now
+    saving = math.inf if is_unfrozen else _measured_saving(limits, tensors)
+    if nbytes < saving and not _has_large_cache(model, module, inputs, saving):
         return None
     size, name = max((_bytes_of(tensors_of([x]).values()), name) for name, x in inputs.items())
     return (
@@ -57,17 +66,43 @@ def _measured_saving(limits: Limits, tensors: dict[str, Tensor]) -> float:
     return max(growth, 1) ** 2 * demand.footprint.peak().in_one_process
 
 
-def _has_large_cache(limits: Limits, module: nn.Module, inputs: Inputs, ranks: int) -> bool:
+def _has_large_cache(model: WatchedModel, module: nn.Module, inputs: Inputs, saving: float) -> bool:
     """Estimates for a transformer without checkpoints, since even one turn may not fit."""
-    layers = len(layers_of(module))
+    limits = model.short_calls.limits(module, True)
+    ranks = model.run.size()
+    layers = max(len(layers_of(module)), 1)
     caches = {name: x for name, x in inputs.items() if _is_state_of_layers(x, layers)}
     others = tensors_of({name: x for name, x in inputs.items() if name not in caches})
     if not (caches and others) or "eager" in attention_kernels(module):  # which stores scores
         return False
     tokens = max(map(_tokens_in, others.values()))
     classes = max((x.out_features for x in module.modules() if isinstance(x, nn.Linear)), default=0)
-    of_token = max(layers, 1) * limits.transformer.width * FEATURE_BYTES + classes * LOGIT_BYTES
-    return not (limits.exceeds_estimate or would_gain(tokens * of_token, caches, ranks))
+    of_token = layers * limits.transformer.width * FEATURE_BYTES + classes * LOGIT_BYTES
+    if would_gain(tokens * of_token, caches, ranks):
+        return False
+    if math.isfinite(saving):
+        return not would_gain(saving, caches, ranks)
+    is_unmeasured = limits.exceeds_estimate is None and not model.run.is_auto
+    return not (is_unmeasured and _scores_may_need_turn(caches, tokens, ranks))
+
+
+def _scores_may_need_turn(caches: Inputs, tokens: float, ranks: int) -> bool:
+    """Returns whether the call would fit only in a turn, if the model stores attention scores.
+
+    Nothing shows before its first call whether it does, or whether it checkpoints its layers.
+    """
+    tensors = [x for x in tensors_of(caches).values() if x.ndim > 2 and x.numel()]
+    if not tensors:
+        return False
+    free = room.free_bytes(tensors[0].device)
+    in_turn = free - _CACHE_COPIES * _bytes_of(tensors)
+    scores = [tokens * x.numel() / len(x) / min(x.shape[-1], _HEAD_SIZE) for x in tensors]
+    of_one_layer = max(scores)
+    of_all_layers = sum(scores) / 2  # Half of the tensors are keys.
+    return any(
+        count * SCORE_BYTES > free and count * tensors[0].itemsize / ranks < in_turn
+        for count in (of_one_layer, of_all_layers)
+    )
 
 
 def would_gain(activations: float, copied: Inputs, ranks: int) -> bool:

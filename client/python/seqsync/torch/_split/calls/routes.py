@@ -16,8 +16,10 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
+from seqsync._patching import patched
 from seqsync.errors import Error
 from seqsync.torch._core import streams
+from seqsync.torch._core.averaging import experts
 from seqsync.torch._core.consistency import differences
 from seqsync.torch._core.gpu.allocator import allocator_bytes
 from seqsync.torch._core.structure import tensors_of
@@ -27,6 +29,7 @@ from seqsync.torch._models import wrap
 from seqsync.torch._models.arguments import by_name
 from seqsync.torch._models.batch_loop import wrappers
 from seqsync.torch._models.module_tree import is_trainable
+from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split import phases
@@ -45,6 +48,7 @@ from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.state.saved import SavedState
 from seqsync.torch._split.turns.relay import CallInTurns, NeedsAllBatches
 from seqsync.torch._split.waiting import holding, obstacles, offers, signals
+from seqsync.torch._split.waiting.lockstep import Lockstep
 from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
 
 _NEEDS_VARIABLE = (
@@ -149,7 +153,7 @@ class _Route:
             return (yield from self._run_offered(None))
         if doubt and kind not in self._model.trained_anyway:
             return (yield from self._run_doubtful(kind, doubt))
-        self._model.has_used_training_mode |= not doubt
+        self._model.may_train_in_eval_mode &= bool(doubt)
         if obstacle := self._obstacle_around():
             return (yield from self._run_as_script(obstacle))
         return (yield from self._run_together())
@@ -170,7 +174,8 @@ class _Route:
         count = model.planned_calls
         # A script may turn dropout off in this way. Without sharding, any offer gets its turns.
         if doubt == rule.IN_EVAL_MODE and model.communicates:
-            self._trains_in_eval_mode = not model.has_used_training_mode
+            has_experts = bool(experts.layers_of(model.module))  # whose collectives have no vote
+            self._trains_in_eval_mode = model.may_train_in_eval_mode and not has_experts
         result = yield from self._run_offered(kind)
         if self._state.phase in phases.AWAITING_BACKWARD:  # its own backward pass notes the kind
             return result
@@ -225,7 +230,7 @@ class _Route:
     def _is_worth_offering(self) -> bool:
         inputs = self._inputs
         if self._trains_in_eval_mode:  # large_arguments.py weighs the cache of a training call
-            inputs = {name: x for name, x in inputs.items() if not rule.is_cache(name, x)}
+            return has_long_input({k: x for k, x in inputs.items() if not rule.is_cache(k, x)})
         return rule.is_worth_offering(self._model, self._module, inputs)
 
     def _offer(self) -> Wrapping:
@@ -340,8 +345,10 @@ class _Route:
         model = self._model
         self._whole = None
         warned = model.whole_calls
+        lockstep = Lockstep() if self._trains_in_eval_mode else None
         try:
-            plan, results = self._take_turns()
+            with patched(model.failures, "lockstep", lockstep):
+                plan, results = self._take_turns()
         except ObstacleError as found:
             obstacle = ObstacleError(str(found), found.inside)  # without the frames of the turn
         except failures.OtherBatchFailed as found:
@@ -375,13 +382,16 @@ class _Route:
         self._note_whole(reason)
         device = streams.device_of(model.runtime.device)
         before = allocator_bytes(device, "allocated")
+        earlier_peak = allocator_bytes(device, "allocated", "peak")
         with head.deferring(plan.heads):
             result = yield from self._run_whole()
         model.short_calls.awaiting.add(result)
-        kept = allocator_bytes(device, "allocated") - before
-        if large_arguments.would_gain(kept, self._inputs, model.run.size()):
-            model.short_calls.limits(self._module, True).exceeds_estimate = True
-        else:
+        needed = allocator_bytes(device, "allocated") - before
+        if (peak := allocator_bytes(device, "allocated", "peak")) > earlier_peak:
+            needed = peak - before  # which includes what a checkpointed layer has freed
+        limits = model.short_calls.limits(self._module, True)
+        limits.exceeds_estimate = large_arguments.would_gain(needed, self._inputs, model.run.size())
+        if not limits.exceeds_estimate:
             model.say_once(f"a call of {self._name} runs unsplit, since {reason}")
         return result
 
@@ -404,6 +414,9 @@ class _Route:
             if cause is None:
                 raise
             obstacle = cause
+        if self._trains_in_eval_mode:  # The obstacle may be in code that only validation runs.
+            model.may_train_in_eval_mode = False
+            raise ObstacleError(str(obstacle), Inside.NOTHING)
         is_lasting = state.is_obstacle_lasting or not model.failures.can_restart()
         model.failures.obstacles.add(self._module, obstacle, is_lasting)
         raise ObstacleError(str(obstacle), obstacle.inside)

@@ -57,9 +57,7 @@ _OUTSIDE = Situation(
 
 
 class _Step:
-    whole_call: Situation | None = (
-        None  # the latest with gradients, until a backward pass has ended
-    )
+    whole_call: Situation | None = None  # the latest with gradients, until its backward pass
 
 
 step = _Step()
@@ -156,7 +154,8 @@ def _missed(module: nn.Module) -> Situation:
     return Situation(
         f"has not recognized {name} as a model with long inputs, and so has not split it",
         f"To have {name} split, keep its blocks in an nn.ModuleList of a module of your own class, "
-        "and call that module, not its forward method. If it trains, wrapping it in DDP is enough.",
+        "and call that module, not its forward method. If it trains, wrapping it in DDP is enough. "
+        "If it belongs to a frozen VAE, enable the VAE's tiling or cache the latents.",
     )
 
 

@@ -31,6 +31,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._split.model.wrapped import WrappedModel
 from seqsync.torch._split.phases import CallState
 from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.waiting.lockstep import Lockstep, OtherRankFailedError
 from seqsync.torch._split.waiting.obstacles import (
     CannotUndoError,
     Inside,
@@ -40,7 +41,7 @@ from seqsync.torch._split.waiting.obstacles import (
 )
 
 SHORT_OF_MEMORY = "its turn was short of memory"
-_LOST = "WORKER_LOST", "PEER_LOST", "TIMEOUT"
+_LOST = {"WORKER_LOST", "PEER_LOST"}
 
 
 class Failures:
@@ -52,6 +53,7 @@ class Failures:
         self.graph_version = 0  # it grows when the graphs of all earlier turns become useless
         self.lost_batch: LostBatch | None = None
         self.retry: Retry | None = None
+        self.lockstep: Lockstep | None = None  # of the running call, if it needs one
 
     def abort(self, error: BaseException, may_restart: bool = False) -> None:
         """Ends the jobs of all ranks that would otherwise wait for this one."""
@@ -59,18 +61,24 @@ class Failures:
         for smaller in self._model.smaller_groups.values():
             smaller.runtime.jobs.abort(error)
         jobs.abort(error)
-        if jobs.world and self._model.is_in_step and not may_restart:
+        if jobs.world and self._model.is_in_step and (self.lockstep or not may_restart):
             jobs.world.abort(error)
 
     def can_restart(self) -> bool:
         """Returns whether a call can begin again after it has stopped in the midst of a turn."""
+        if self.lockstep:
+            return True
         return not (self._model.communicates if torch.is_grad_enabled() else self._model.gathers)
 
     def rewinder(self) -> Callable[[], None]:
         """Returns a collective function that replaces a failed job by one in its present state."""
         history = self._model.runtime.history
+        restore_fsdp = compat.save_fsdp_phases(self._model.module) if self.lockstep else None
 
         def rewind() -> None:
+            if self.lockstep and restore_fsdp:
+                self.lockstep.announce_failure()
+                restore_fsdp()
             self._model.runtime.revive()
             self._model.runtime.history = history
             self.graph_version += 1
@@ -83,7 +91,7 @@ class Failures:
         It returns False, without communication, if the ranks cannot go on together.
         """
         assert self._model.adapter
-        if not self._model.runtime.jobs.current.has_failed_on_all_ranks:
+        if self.lockstep or not self._model.runtime.jobs.current.has_failed_on_all_ranks:
             return False
         free_activations(error)
         self.graph_version += 1
@@ -109,17 +117,24 @@ def restart(state: CallState, error: Exception) -> ObstacleError | None:
         return None
     runtime = state.model.runtime
     remote_cause = runtime.jobs.current.session.remote_cause
+    ranks = runtime.group
+    lost = {*_LOST, "TIMEOUT"}
+    if state.model.failures.lockstep:  # All groups begin again.
+        remote_cause = max(session.remote_cause for session in state.model.sessions())
+        ranks = runtime.everyone
+        lost = _LOST  # After a timeout, the vote shows whether all ranks are still there.
     is_stopped = state.obstacle is not None or f": {StoppedTurn.__name__}: " in remote_cause
-    has_lost_rank = isinstance(error, Error) and error.code in _LOST and not remote_cause
+    has_lost_rank = isinstance(error, Error) and error.code in lost and not remote_cause
     if has_lost_rank or not (state.offer or is_stopped):
         return None
 
     state.model.failures.abort(error, may_restart=True)
     free_activations(error)
     rewind()
-    cause = None if remote_cause else f"{type(error).__name__}: {error}"
+    is_remote = remote_cause or isinstance(error, OtherRankFailedError)
+    cause = None if is_remote else f"{type(error).__name__}: {error}"
     own = state.obstacle, cause, isinstance(error, CannotUndoError)
-    found, causes, are_final = zip(*runtime.group.objects(own), strict=True)
+    found, causes, are_final = zip(*ranks.objects(own), strict=True)
     if any(are_final):
         return None
     if obstacle := next(filter(None, found), None):

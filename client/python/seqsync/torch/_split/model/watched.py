@@ -61,15 +61,13 @@ class WatchedModel(WrappedModel):
         self.short_calls = ShortCalls(self)
         self.is_recomputed = False  # a backward pass of the script has called it
         self.has_trained = False  # all ranks have made a call with gradients
-        self.has_used_training_mode = False  # in such a call
+        self.may_train_in_eval_mode = True  # until such a call is in training mode, or fails
         self.planned_calls = 0
         self.whole_calls = 0  # that have drawn a warning, or would have
         self.layers: set[nn.Module] = set()  # that take turns inside a call which cannot
         self.arithmetic = Arithmetic()
         self.has_repeated = False  # a forward pass
-        self.has_backward_code = (
-            False  # a tensor's hook or an autograd function, as a split call has shown
-        )
+        self.has_backward_code = False  # a split call has had a tensor's hook or a Function
         self.has_large_attributes = False  # that a call leaves behind, such as attention maps
         self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
         self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`

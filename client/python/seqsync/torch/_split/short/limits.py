@@ -29,7 +29,7 @@ from seqsync.torch._split.short.tokens import Sizes, TokenCounts
 FEATURE_BYTES = 64  # for a token and a feature: the least that a layer's backward pass needs
 _BIAS_BYTES = 2  # for a pair of tokens: what PyTorch makes of a flag in a mask
 _MASK_BYTES = 1 + _BIAS_BYTES
-_SCORE_BYTES = 12  # for a pair and a head: the score, its softmax and a gradient
+SCORE_BYTES = 12  # for a pair and a head: the score, its softmax and a gradient
 _POSITIONS = 8  # later calls before one backward pass count as the last of these
 _LONGER = 1.5  # times the tokens of the measured turn, from which on another one is measured
 _REACH = 4  # likewise, up to which memory is predicted
@@ -66,7 +66,8 @@ class Limits:
     def __init__(self, module: nn.Module) -> None:
         self.transformer = AssumedTransformer.like(module)
         self.token_share = 1.0  # of its tokens that reach the layers, as after a speech frontend
-        self.exceeds_estimate = False  # as a whole call with a cache has shown
+        self.exceeds_estimate: bool | None = None  # as a whole call with a cache has shown
+        self.trained_weights = 0  # their number in the latest measured turn
         self.kinds: dict[Hashable, _Measured] = {}  # see `select`
         self._selected = _Measured()
         self._counts = TokenCounts()
@@ -153,6 +154,7 @@ class Limits:
         uncounted = max(allocated - counted - sum(x.copied_bytes for x in footprint.losses), 0)
         if footprint.is_partial:  # These bytes may be copies of weights, or hidden activations.
             whole.kept += uncounted * call.group.size
+        self.trained_weights = count_trained(call.context.module)
         earlier = self.demand
         demand = self._selected.demand = Demand(
             footprint,
@@ -277,6 +279,10 @@ def _cache_bytes_of_token(call: SplitCall) -> int:
     return sum(n * x.kv_heads * (x.dim + x.value_dim) * x.dtype.itemsize for x, n in layers)
 
 
+def count_trained(model: nn.Module) -> int:
+    return sum(p.requires_grad for p in tree.parameters(model))
+
+
 def attention_kernels(module: nn.Module) -> set[str | None]:
     """Returns those that the configurations of transformers choose."""
     configs = (getattr(x, "config", None) for x in tree.modules(module))
@@ -298,5 +304,5 @@ def _bytes_of_pairs(call: SplitCall) -> Iterator[tuple[int, int]]:
             is_unfused = runtime.dropout.has_other_masks
         pair_bytes = _MASK_BYTES if "sdpa" in kernels else 0
         if is_unfused or "eager" in kernels:
-            pair_bytes = _MASK_BYTES + _SCORE_BYTES * layer.heads
+            pair_bytes = _MASK_BYTES + SCORE_BYTES * layer.heads
         yield layer.heads * layer.dim, pair_bytes

@@ -270,7 +270,7 @@ class Passes:
         with request.state.installed(view) as (end, edits), operand_log.recording(log):
             streams.set_states(device, random_states)
             sent = {id(x): (i, compat.write_count(x)) for i, x in enumerate(arguments.tensors)}
-            with patched(self._model.adapter, "received", sent):
+            with patched(self._model.adapter, "received", sent), self._in_lockstep():
                 value = self._call(inputs, len(arguments.data))
             random_states = streams.get_states(device)
         late_writes = borrowed.changes()
@@ -295,6 +295,11 @@ class Passes:
         passed_on = borrowed.passed_on(results.tensors)
         tensors = self._hand_over(results)
         return ForwardResult(results, tensors, kept, random_states, late_writes, passed_on, changed)
+
+    def _in_lockstep(self) -> contextlib.AbstractContextManager[None]:
+        if lockstep := self._model.failures.lockstep:
+            return lockstep.checking(self._request.module, self._group)
+        return contextlib.nullcontext()
 
     def _may_read_alone(self) -> bool:
         """Returns whether the model may run code on only some ranks, such as a hook."""

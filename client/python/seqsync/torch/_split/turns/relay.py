@@ -238,6 +238,8 @@ class CallInTurns:
         self._check_masks()
         runtime.jobs.commit()  # the step of a call without a backward pass would time out
         runtime.group.numbers(0)  # no rank goes on while another may still fail
+        if lockstep := self.model.failures.lockstep:
+            lockstep.check(runtime.group)
         return {}
 
     def _check_masks(self) -> None:

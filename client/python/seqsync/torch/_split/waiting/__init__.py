@@ -4,6 +4,7 @@ The files:
 
     offers.py       finds out whether all ranks make a call that one may make alone
     restarts.py     finds out whether all groups start a forward pass again
+    lockstep.py     stops all ranks at the same layer if a turn with sharded weights fails
     holding.py      notices that the script needs the other ranks before `backward()`
     signals.py      postpones signal handlers until all ranks can run them
     obstacles.py    says what keeps a call from taking turns

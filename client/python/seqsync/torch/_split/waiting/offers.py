@@ -32,6 +32,7 @@ import torch.distributed as dist
 
 from seqsync import _patches, _waits
 from seqsync._launching import attempt
+from seqsync.errors import Error
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 
@@ -182,8 +183,7 @@ class _Offers:
                 is_withdrawn = self._close(own)
             if withdrawal and is_withdrawn:
                 return withdrawal
-        latest_long = int(_store().compare_set(f"{own.key}/long", "", "-1"))
-        return OfferResult(needs_turns=latest_long == own.full_count // len(ranks) - 1)
+        return OfferResult(needs_turns=_needs_turns(own, len(ranks)))
 
     def _wait(
         self, own: _Open, ranks: range, seconds: float, site: int | None
@@ -203,13 +203,12 @@ class _Offers:
             if other and _must_give_way(own, other := _Open(*other)):
                 place = other.place if own.is_needed and other.kind == own.kind else None
                 return OfferResult(f"rank {rank} makes another call", other_place=place)
-            _waits.note_wait()
             waited = _waits.running_time() - start
             if waited > seconds and site is not None:
                 self._timeouts.append(site)
             if waited > seconds or timeouts >= (_TIMEOUTS_MAX if site in sites else 1):
                 return OfferResult(f"a rank has not come within {seconds:.0f} s", may_be_late=True)
-            time.sleep(min(0.0002 + waited / 20, 0.05))
+            _pause(waited)
         return None
 
     def _close(self, own: _Open) -> bool:
@@ -256,6 +255,20 @@ class _Offers:
             return False
         return len(set(_store().multi_get([f"value/{rank}" for rank in range(size)]))) == 1
 
+    def vote(self, flag: bool) -> bool:
+        """Returns whether any rank passes True. Unlike a collective, it outlasts a failed job."""
+        size = dist.get_world_size()
+        own = self._enter("vote", "", size, flag)
+        self._open = None
+        seconds = max(compat.group_timeouts(), default=LONG_WAIT_SECONDS)
+        start = _waits.running_time()
+        while _store().add(own.key, 0) < own.full_count:
+            waited = _waits.running_time() - start
+            if waited > seconds:
+                raise Error(f"a rank has not reached the next layer in {seconds:.0f} s", "TIMEOUT")
+            _pause(waited)
+        return _needs_turns(own, size)
+
     # Posting
 
     def _progress(self) -> dict[str, int]:
@@ -294,6 +307,16 @@ class _Offers:
             self._note_end(dist.group.WORLD)
 
 
+def _pause(waited: float) -> None:
+    _waits.note_wait()
+    time.sleep(min(0.0002 + waited / 20, 0.05))
+
+
+def _needs_turns(accepted: _Open, size: int) -> bool:
+    latest_long = int(_store().compare_set(f"{accepted.key}/long", "", "-1"))
+    return latest_long == accepted.full_count // size - 1
+
+
 def _must_give_way(own: _Open, other: _Open) -> bool:
     if other.key == own.key or other < own:
         return False
@@ -312,4 +335,5 @@ offer = _offers.offer
 has_been_long = _offers.has_been_long
 is_first_with = _offers.is_first_with
 are_equal = _offers.are_equal
+vote = _offers.vote
 os.register_at_fork(after_in_child=_offers.after_fork)
