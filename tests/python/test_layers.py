@@ -93,6 +93,7 @@ FOREIGN = {
     "compare": "_asdict _replace",
     "compare.probe._graphs": "_input_metadata _raw_saved_tensors",  # it cannot import `compat`
     "compare.probe._names": "_hp_mapping",
+    "compare.probe._writes": "_exit",
     "compare.probe.recorder": "_exit",
     "_waits": "_replace",
 }

@@ -8,7 +8,7 @@ import os
 import signal
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 _POLL_SECONDS = 0.05
@@ -34,6 +34,14 @@ def descendants(spared: Collection[int] = ()) -> list[int]:
     return found
 
 
+def with_variable(assignment: str) -> Iterator[int]:
+    """Yields the processes that were started with this `NAME=value`, whoever their parent is."""
+    for path in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if os.fsencode(assignment) in (path / "environ").read_bytes().split(b"\0"):
+                yield int(path.name)
+
+
 @contextlib.contextmanager
 def uninterrupted() -> Iterator[None]:
     """Delays Ctrl-C and the like. A signal mask would not do, as other threads receive them too."""
@@ -49,14 +57,14 @@ def uninterrupted() -> Iterator[None]:
             signal.raise_signal(number)
 
 
-def end_all(killed: Collection[int], spared: Collection[int]) -> None:
-    """Ends all descendants. Those without a thread in `killed` may clean up first."""
-    for pid in descendants(spared):
+def end_all(processes: Callable[[], Collection[int]], killed: Collection[int]) -> None:
+    """Ends all `processes`. Those without a thread in `killed` may clean up first."""
+    for pid in processes():
         is_killed = any(os.path.exists(f"/proc/{pid}/task/{thread}") for thread in killed)
         _send(pid, signal.SIGKILL if is_killed else signal.SIGTERM)
     started = time.monotonic()
     deadline = started + 2 * _TERMINATION_SECONDS
-    while (left := descendants(spared)) and time.monotonic() < deadline:
+    while (left := processes()) and time.monotonic() < deadline:
         for pid in left:
             if time.monotonic() > started + _TERMINATION_SECONDS:
                 _send(pid, signal.SIGKILL)

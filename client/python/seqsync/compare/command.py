@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 from seqsync.compare import measures, report, verdict
+from seqsync.compare._guard import srun
 from seqsync.compare._progress import ProgressLines
 from seqsync.compare.runs import FILE_LIST, CommandRun, Ending, Runner
 from seqsync.compare.verdict import RunVerdict, VerdictKind
@@ -76,6 +77,8 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
             parser.error(f"--{name} is {value}, but must be at least 1")
     if problem := _problem_of_command(options.command) or _problem_of_report(options.report):
         parser.error(problem)
+    if Path("/") not in options.overwrite and (reason := srun.why_unguarded(options.command)):
+        parser.error(f"your files cannot be protected, since {reason}. {srun.REMEDY}")
     return options
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from seqsync import _option_variables
 from seqsync.compare import _processes, files, records
-from seqsync.compare._guard import reads
+from seqsync.compare._guard import reads, srun
 from seqsync.compare._guard.copies import Copies
 from seqsync.compare._guard.guard import Created, Guard, Refusal
 from seqsync.compare._guard.saves import SaveWatch, written_mebibytes
@@ -160,25 +160,36 @@ class Runner:
             )
 
         with (folder / "output.txt").open("ab") as output:
-            process = guard.start(launch) if self.is_guarded else launch({})
-        if guard.seccomp_error and not self._lacks_seccomp:
-            self._lacks_seccomp = True
-            self.say(
-                "this system lacks the seccomp notifications of Linux 5.5 "
-                f"({guard.seccomp_error.strerror}). Your files are protected from Python code, "
-                "torch.save and safetensors, but not from other native code or programs such as rm"
-            )
-        return process
+            return guard.start(launch) if self.is_guarded else launch({})
+
+    def _note_partial_guard(self, guard: Guard) -> None:
+        if self._lacks_seccomp or not guard.is_partial:
+            return
+        self._lacks_seccomp = True
+        cause = "a service, such as Slurm, starts processes for the command"
+        if error := guard.seccomp_error:
+            cause = f"this system lacks the seccomp notifications of Linux 5.5 ({error.strerror})"
+        self.say(
+            f"{cause}. Your files are protected from Python code, torch.save and safetensors, but "
+            "not from other native code or programs such as rm"
+        )
 
     def _run_to_end(
         self, name: str, folder: Path, environment: dict[str, str], guard: Guard
     ) -> Ending:
         others = _processes.descendants()  # such as a shell's `tee`, which this process inherits
         _processes.adopt_orphans()
-        saves = SaveWatch(lambda: _processes.descendants(others))
+        mark = f"{records.REQUEST_VARIABLE}={environment[records.REQUEST_VARIABLE]}"
+
+        def processes() -> set[int]:
+            of_services = _processes.with_variable(mark)
+            return {*_processes.descendants(others), *of_services}
+
+        saves = SaveWatch(processes)
         try:
             process = self._start(folder, environment, guard)
             ending = self._follow(name, process, folder, guard, saves)
+            self._note_partial_guard(guard)
             stopped = [x.pid for x in records.read_all(folder).values() if x.has_stopped]
             if still_open := saves.wait(stopped, self.timeout):
                 self.say(f"{name}: is ended with {files.first_of(still_open)} still open")
@@ -188,7 +199,7 @@ class Runner:
             with _processes.uninterrupted():
                 # Ranks get no SIGTERM, on which trainers save a checkpoint.
                 ranks = [record.pid for record in records.read_all(folder).values()]
-                _processes.end_all([*ranks, *(x.thread for x in guard.refusals)], spared=others)
+                _processes.end_all(processes, [*ranks, *(x.thread for x in guard.refusals)])
                 guard.close()
                 self._restore(name, guard.copies)
 
@@ -223,9 +234,12 @@ class Runner:
         shown = 0
         activity: object = None
         while not guard.refusals:
+            self._note_partial_guard(guard)
             if not shown:
                 saves.note_logs(lambda: bool(records.read_all(folder)))
             status = process.poll()  # before the records, which are then final
+            if not shown and srun.UNGUARDED in _end_of(folder / "output.txt"):
+                return Ending.FAILED  # The ranks on this node would wait for that process.
             ranks = records.read_all(folder)
             now = time.monotonic()
             for number in range(shown + 1, _steps_of(ranks) + 1):

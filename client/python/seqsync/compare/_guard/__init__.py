@@ -1,7 +1,8 @@
 """Keeps the runs of `seqsync-compare` from harming the files that existed before them.
 
 seccomp.py    has the kernel hold each system call that could change a file
-questions.py  lets Python processes hold their own calls, on a system without seccomp
+questions.py  lets Python processes hold their own calls, if they lack that filter
+srun.py       finds a command whose tasks could do neither
 changes.py    says what such a call would do, and to which path
 guard.py      lets the call go on, perhaps after a copy, or holds it until the run is ended
 births.py     finds out whether a file is new, if the guard has not seen its creation

@@ -97,7 +97,9 @@ class Guard:
     def __init__(self, folder: Path, created: Created, allowed: Iterable[Path]) -> None:
         self.copies = Copies(folder)
         self.refusals: list[Refusal] = []
-        self.seccomp_error: OSError | None = None  # With one, it sees only what Python changes.
+        self.seccomp_error: OSError | None = None
+        self.is_partial = False  # Of some processes, it sees only what Python changes.
+        self._deciding = threading.Lock()
         self._created = created
         self._allowed = list(allowed)
         self._ignored = [folder.resolve(), Path("/proc"), Path("/sys"), *_compiler_caches()]
@@ -111,18 +113,20 @@ class Guard:
 
         A filter can never be taken off a thread, so it gets a thread of its own.
         """
+        server = QuestionServer()  # A process that a service starts, as for srun, has no filter.
+        self._stack.callback(server.close)
+        self._start_thread(lambda: self._serve_questions(server))
+        variables = {GUARD_VARIABLE: server.name}
         filtered = self._stack.enter_context(ThreadPoolExecutor(1))
         try:
             listener = filtered.submit(Listener).result()
         except OSError as error:
             self.seccomp_error = error
-            server = QuestionServer()
-            self._stack.callback(server.close)
-            self._start_thread(lambda: self._serve_questions(server))
-            return launch({GUARD_VARIABLE: server.name})
+            self.is_partial = True
+            return launch(variables)
         self._stack.callback(listener.close)
         self._start_thread(lambda: self._serve_calls(listener))
-        return filtered.submit(launch, {}).result()
+        return filtered.submit(launch, variables).result()
 
     def close(self) -> None:
         self._is_ending.set()
@@ -156,6 +160,7 @@ class Guard:
         while not self._is_ending.is_set():
             if not (question := server.next_question(_POLL_SECONDS)):
                 continue
+            self.is_partial = True
             if refusal := self._refusal_of(question.pid, question.changes.copy):
                 self.refusals.append(refusal)
             else:
@@ -165,11 +170,12 @@ class Guard:
         change = None
         try:
             changes = [each for each in read_changes() if not self._is_ignored(each.path)]
-            for change in changes:
-                if not self._permits(change):
-                    return Refusal(thread, change)
-            for change in changes:
-                self._note(change)
+            with self._deciding:
+                for change in changes:
+                    if not self._permits(change):
+                        return Refusal(thread, change)
+                for change in changes:
+                    self._note(change)
         except Exception as error:  # such as a full disk; the call must not go on unchecked
             return Refusal(thread, change, error)
         return None
@@ -191,7 +197,7 @@ class Guard:
             return True
         if not os.path.lexists(path):
             return True
-        if self.seccomp_error and self._created.is_new(path):  # such as the output of a compiler
+        if self.is_partial and self._created.is_new(path):  # such as the output of a compiler
             return True
         mode = path.lstat().st_mode
         if stat.S_ISDIR(mode):

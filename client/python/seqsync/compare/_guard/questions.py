@@ -1,4 +1,4 @@
-"""Lets the Python processes of a run ask the guard before a change, where seccomp is missing.
+"""Lets the Python processes of a run ask the guard before a change, if they lack the filter.
 
 Each question has its own connection to a Unix socket, so threads and forks share no state. The
 socket is abstract, since the temporary folder may have too long a path, or allow no sockets.

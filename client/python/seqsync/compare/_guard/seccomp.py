@@ -69,6 +69,7 @@ _MACHINES = {
     ),
 }
 _FLAGS_ARGUMENT = {"open": 1, "openat": 2}  # The filter itself lets an open for reading pass.
+_NO_FILE = 0x5E95_111C  # a descriptor that only the filter accepts; see `is_filtered`
 
 # From linux/prctl.h, linux/filter.h and linux/seccomp.h
 _PR_SET_NO_NEW_PRIVS = 38
@@ -80,6 +81,7 @@ _NUMBER_OFFSET = 0
 _ARCHITECTURE_OFFSET = 4
 _ARGUMENTS_OFFSET = 16
 _RET_ALLOW = 0x7FFF0000
+_RET_ERRNO_0 = 0x00050000
 _RET_USER_NOTIF = 0x7FC00000
 _SET_MODE_FILTER = 1
 _FLAG_SPEC_ALLOW = 4  # Without it, older kernels slow the whole command down.
@@ -145,6 +147,15 @@ class Listener:
         os.close(self._file)
 
 
+def is_filtered() -> bool:
+    """Returns whether this process has inherited the filter of a `Listener`."""
+    try:
+        os.ftruncate(_NO_FILE, 0)
+    except OSError:
+        return False
+    return True
+
+
 def _install(machine: _Machine, flags: int) -> int:
     libc = ctypes.CDLL(None, use_errno=True)
     instructions = _program(machine)
@@ -175,6 +186,13 @@ def _program(machine: _Machine) -> list[bytes]:
                 _instruction(_JUMP_IF_ANY_BIT, WRITE_FLAGS, skip_if_false=1),
                 hold,
                 allow,
+            ]
+        elif name == "ftruncate":
+            branch = [
+                _instruction(_LOAD, _ARGUMENTS_OFFSET),
+                _instruction(_JUMP_IF_EQUAL, _NO_FILE, skip_if_false=1),
+                _instruction(_RETURN, _RET_ERRNO_0),
+                hold,
             ]
         program += [_instruction(_JUMP_IF_EQUAL, number, skip_if_false=len(branch)), *branch]
     return [*program, allow]

@@ -12,7 +12,7 @@ imports `seqsync.torch`.
     _graphs.py     the types and weights in the autograd graphs
     _memory.py     the peak of memory, and when it is reached
     _dropout.py    turns dropout off, if the command asks for that
-    _writes.py     asks the guard before a file is changed, on a system without seccomp
+    _writes.py     asks the guard before a file is changed, if this process lacks the filter
 """
 
 from __future__ import annotations

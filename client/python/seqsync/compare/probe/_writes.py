@@ -1,4 +1,4 @@
-"""Asks the guard before this process changes a file, on a system where no seccomp filter does.
+"""Asks the guard before this process changes a file, unless it has the seccomp filter.
 
 Python announces its own changes as audit events, also those of `shutil` and `pathlib`. `torch.save`
 and safetensors write from C++ and Rust, so they are wrapped.
@@ -7,18 +7,23 @@ and safetensors write from C++ and Rust, so they are wrapped.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from typing import Any
 
 from seqsync import _patches
-from seqsync.compare._guard import changes, questions
+from seqsync.compare._guard import changes, questions, seccomp, srun
 
 
 def install(socket_name: str) -> None:
+    if seccomp.is_filtered():
+        return
     try:
         questions.ask(socket_name, [])
     except OSError:  # This process is on another node, or in another container.
-        return
+        place = f"on {os.uname().nodename}, outside the tool's node or container"
+        print(f"{srun.UNGUARDED} {place}. {srun.REMEDY}.", file=sys.stderr, flush=True)
+        os._exit(1)  # Python would report an exception from a .pth file, and run the script.
     events = changes.AUDIT_EVENTS  # The hook outlives this module's globals.
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
