@@ -6,7 +6,9 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <poll.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
@@ -53,6 +55,7 @@ static int channel_connect(struct seqsync_session *session, int fd,
 int seqsync__connect(struct seqsync_session *session)
 {
     struct sockaddr_un address = {.sun_family = AF_UNIX};
+    char host[HOST_NAME_MAX + 2] = "";
     const int fd = socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0);
 
     if (fd < 0) {
@@ -60,6 +63,9 @@ int seqsync__connect(struct seqsync_session *session)
                             strerror(errno));
     }
     memcpy(address.sun_path, session->socket_path, strlen(session->socket_path) + 1);
+    (void)gethostname(host, sizeof(host) - 1);
+    snprintf(session->daemon_address, sizeof(session->daemon_address), "%s on %s", address.sun_path,
+             host);
     if (channel_connect(session, fd, &address) != 0) {
         const int number = errno;
         close(fd);
@@ -67,20 +73,20 @@ int seqsync__connect(struct seqsync_session *session)
             return seqsync__end(session, SEQSYNC_ERR_TIMEOUT,
                                 "rank %d waited %u ms for the daemon at %s to accept a connection; "
                                 "it is stopped or overloaded, see seqctl status, or raise %s",
-                                session->rank, session->timeout_ms, session->socket_path,
+                                session->rank, session->timeout_ms, session->daemon_address,
                                 session->timeout_setting);
         }
         if (number == EACCES || number == EPERM) {
             return seqsync__end(session, SEQSYNC_ERR_NOT_PERMITTED,
                                 "cannot connect to the daemon at %s: %s; join the group that owns "
                                 "the socket (worker-group in seqsync.conf(5))",
-                                session->socket_path, strerror(number));
+                                session->daemon_address, strerror(number));
         }
         return seqsync__end(
             session, SEQSYNC_ERR_UNREACHABLE,
             "cannot connect to the daemon at %s: %s; is seqsyncd running? See systemctl status "
             "seqsyncd, or start the program with seqctl run",
-            session->socket_path, strerror(number));
+            session->daemon_address, strerror(number));
     }
     session->fd = fd;
     return 0;
@@ -91,7 +97,7 @@ static int channel_lost(struct seqsync_session *session, const char *how)
     return seqsync__end(
         session, SEQSYNC_ERR_DAEMON_LOST,
         "the daemon at %s %s; see its log (journalctl -u seqsyncd), then start again",
-        session->socket_path, how);
+        session->daemon_address, how);
 }
 
 /*
@@ -126,7 +132,7 @@ static int channel_wait(struct seqsync_session *session, short events, struct se
             session, SEQSYNC_ERR_TIMEOUT,
             "rank %d waited %u ms for its daemon at %s to %s; raise %s to wait longer; if seqctl "
             "status gets no answer either, the daemon is stopped or overloaded",
-            session->rank, session->timeout_ms, session->socket_path, what,
+            session->rank, session->timeout_ms, session->daemon_address, what,
             session->timeout_setting);
     }
 }
@@ -292,7 +298,7 @@ static int channel_receive(struct seqsync_session *session, struct seqsync__limi
         seqsync__fds_close(ret_fds);
         return seqsync__end(session, SEQSYNC_ERR_PROTOCOL,
                             "a message from the daemon at %s makes no sense: %s",
-                            session->socket_path, why);
+                            session->daemon_address, why);
     }
     return 0;
 }
@@ -373,7 +379,7 @@ int seqsync__call(struct seqsync_session *session, Seqsync__Worker__WorkerMessag
         seqsync__fds_close(fds);
         return seqsync__end(session, SEQSYNC_ERR_PROTOCOL,
                             "the daemon at %s answered something else than was asked",
-                            session->socket_path);
+                            session->daemon_address);
     }
     if (fds->used_up && !soft) {
         seqsync__fds_close(fds);
@@ -399,5 +405,5 @@ int seqsync__poll_failure(struct seqsync_session *session, uint32_t wait_ms)
     }
     return seqsync__end(session, SEQSYNC_ERR_PROTOCOL,
                         "the daemon at %s sent something that nobody asked for",
-                        session->socket_path);
+                        session->daemon_address);
 }

@@ -143,6 +143,7 @@ struct seqsync_session {
     int fd; /* -1 = not connected, or over */
     pid_t pid;
     char socket_path[108];
+    char daemon_address[180]; /* "PATH on HOST", for errors */
     char job[SEQSYNC_NAME_MAX + 1];
     char node_name[SEQSYNC_NAME_MAX + 1];
     int32_t rank;
