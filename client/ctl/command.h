@@ -20,6 +20,7 @@ struct command_entry {
     enum complete_kind complete;
     const char *words;
     bool finds_daemon; /* without the service or --admin, it asks a private daemon */
+    bool asks_all;     /* without --admin, it asks the service and all private daemons */
     /* Returns an exit status; on an error fills @error. */
     int (*run)(struct ctl *ctl, struct error *error);
 };

@@ -43,6 +43,7 @@ static int ctl_run(struct ctl *ctl, int argc, char **argv, struct error *error)
     if (command->finds_daemon && !ctl->local && ctl->admin == default_admin) {
         ctl->admin = find_daemon(ctl);
     }
+    ctl->asks_all = command->asks_all && ctl->admin == default_admin;
     return ctl->watch ? watch_run(ctl, command->run, error) : command->run(ctl, error);
 }
 

@@ -219,8 +219,8 @@ def test_daemons_outlive_a_signal_to_all_processes(place, number):
 def test_seqctl_finds_private_daemons_and_their_log_survives_a_failure(place):
     ranks = place.ranks(HOLD, [0, 1], SEQSYNC_PORT="tcp://10.96.0.7:7400", SEQSYNC_LANES_COUNT=1)
     assert [line(process) for process in ranks] == ["2", "2"]
-    jobs, note = finish(place.start(SEQCTL, "jobs"))
-    assert "running" in jobs and "the newest of 2 private daemons" in note
+    assert finish(place.start(SEQCTL, "jobs"))[0].count("running") == 1
+    assert "the newest of 2 private daemons" in finish(place.start(SEQCTL, "nodes"))[1]
     doctor = place.start(SEQCTL, "doctor", "--json")
     findings = json.loads(doctor.communicate(timeout=60)[0])["findings"]
     results = {finding["check"]: finding["result"] for finding in findings}

@@ -10,6 +10,7 @@
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/un.h>
+#include <sys/utsname.h>
 #include <time.h>
 #include <unistd.h>
 #include <zmq.h>
@@ -21,6 +22,17 @@ const char *ask_endpoint(char *out, size_t size, const char *typed)
 {
     snprintf(out, size, "%s%s", typed[0] == '/' ? "ipc://" : "", typed);
     return out;
+}
+
+struct ask_place ask_place(const char *endpoint)
+{
+    struct ask_place place;
+    struct utsname host;
+    const bool is_here = strncmp(endpoint, "tcp://", 6) != 0 && uname(&host) == 0;
+
+    snprintf(place.text, sizeof(place.text), "%s%s%s", endpoint, is_here ? " on " : "",
+             is_here ? host.nodename : "");
+    return place;
 }
 
 static uint64_t now_ns(void)
@@ -41,22 +53,24 @@ static int ask_unreachable(struct error *error, const char *endpoint, const char
     bool denied = number == EACCES || number == EPERM;
     if (denied) {
         error_set(error, EX_NOPERM, "NOT_PERMITTED", "not allowed to ask the daemon at %s",
-                  endpoint);
+                  ask_place(endpoint).text);
         error_cause(error, "%s: %s", call, strerror(number));
         return error_hint(error, "sudo seqctl ...");
     }
     char reason[sizeof(error->cause)];
     if (find_reason_to_wait(endpoint, reason, sizeof(reason))) {
         error_set(error, EX_UNAVAILABLE, "UNREACHABLE", "the daemon at %s waits to start",
-                  endpoint);
+                  ask_place(endpoint).text);
         error_cause(error, "%s", reason);
         return error_hint(error, "remove that cause; the daemon then starts by itself");
     }
-    error_set(error, EX_UNAVAILABLE, "UNREACHABLE", "no daemon answers at %s", endpoint);
+    error_set(error, EX_UNAVAILABLE, "UNREACHABLE", "no daemon answers at %s",
+              ask_place(endpoint).text);
     error_cause(error, "%s: %s", call, strerror(number));
     return error_hint(
-        error, "for a private daemon, the job's user and TMPDIR, or --admin; for the service, "
-               "systemctl status seqsyncd");
+        error,
+        "for a private daemon, the job's node, user and TMPDIR, or --admin; for the service, "
+        "systemctl status seqsyncd");
 }
 
 static int ask_no_answer(struct error *error, const char *endpoint, const struct ctl *ctl,
@@ -65,9 +79,12 @@ static int ask_no_answer(struct error *error, const char *endpoint, const struct
     if (number != ETIMEDOUT) {
         return ask_unreachable(error, endpoint, "zeromq", number);
     }
-    error_set(error, EX_UNAVAILABLE, "TIMEOUT", "the daemon at %s did not answer", endpoint);
+    error_set(error, EX_UNAVAILABLE, "TIMEOUT", "the daemon at %s did not answer",
+              ask_place(endpoint).text);
     error_cause(error, "nothing within %.3g s", (double)ctl->timeout_ns / 1e9);
-    return error_hint(error, "--timeout 30s; if it stays silent, journalctl -u seqsyncd");
+    return error_hint(error,
+                      "--timeout 30s; a private daemon is suspended with its job; for the service, "
+                      "journalctl -u seqsyncd");
 }
 
 /*
@@ -155,12 +172,13 @@ static int ask_check(struct ask *ask, const char *endpoint, zmq_msg_t *message, 
     const char *wrong =
         frame_decode_answer(ask->memory, zmq_msg_data(message), zmq_msg_size(message), &answer);
     if (wrong) {
-        error_set(error, EX_PROTOCOL, "PROTOCOL", "the answer of %s is malformed", endpoint);
+        error_set(error, EX_PROTOCOL, "PROTOCOL", "the answer of %s is malformed",
+                  ask_place(endpoint).text);
         return error_cause(error, "%s", wrong);
     }
     if (answer->protocol != WIRE_PROTOCOL) {
         error_set(error, EX_PROTOCOL, "VERSION", "the daemon at %s speaks another protocol",
-                  endpoint);
+                  ask_place(endpoint).text);
         error_cause(error, "it speaks %u, seqctl %d", answer->protocol, WIRE_PROTOCOL);
         return error_hint(error, "the seqctl that was installed with that daemon");
     }

@@ -35,4 +35,11 @@ void ask_deinit(struct ask *ask);
 /* "/PATH" for "ipc:///PATH" may be typed; @out[size] gets the endpoint in full. */
 const char *ask_endpoint(char *out, size_t size, const char *typed);
 
+struct ask_place {
+    char text[384];
+};
+
+/* @endpoint for a message: that of a Unix socket is followed by " on HOST". */
+struct ask_place ask_place(const char *endpoint);
+
 #endif

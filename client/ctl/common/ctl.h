@@ -4,7 +4,7 @@
  * A verb writes its answer to ctl->out and returns the exit status. Whatever goes wrong is
  * described once, as a struct error (error.h), by whoever notices it, and printed once, by main.
  *
- * seqctl has one thread, except for libzmq's own while a question is asked.
+ * seqctl has one thread, except while daemons are asked.
  */
 #ifndef SEQSYNC_CTL_H
 #define SEQSYNC_CTL_H
@@ -88,6 +88,7 @@ struct ctl {
     FILE *out;
     FILE *err;
     const char *admin; /* endpoint */
+    bool asks_all;     /* none was named, so the private daemons are asked too */
     uint64_t timeout_ns;
     const char *format_text;
     enum ctl_format format;

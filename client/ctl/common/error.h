@@ -1,7 +1,7 @@
 /*
  * What went wrong, in the form that every message of seqctl has:
  *
- *     error: no daemon answers at ipc:///run/seqsync/admin.sock (UNREACHABLE)
+ *     error: no daemon answers at ipc:///run/seqsync/admin.sock on gpu07 (UNREACHABLE)
  *       connect: No such file or directory
  *       try: systemctl status seqsyncd
  *

@@ -11,6 +11,8 @@
 #include <sys/ioctl.h>
 #include <unistd.h>
 
+#define INDENT 2 /* of the lines below a row */
+
 struct table_cell {
     char *text;
     char *plain; /* in CSV; NULL: the text */
@@ -240,13 +242,32 @@ static size_t table_column_width(const struct table *table, uint32_t column)
     return width + 1; /* the gap to the next one */
 }
 
-/* Of the terminal; 0 = there is none, and lines may be as long as they like. */
-static size_t table_room(const struct ctl *ctl)
+/* Of the terminal, or the table's limit; 0 = lines may be as long as they like. */
+static size_t table_room(const struct table *table, const struct ctl *ctl)
 {
     struct winsize size;
     int fd = fileno(ctl->out);
     bool known = fd >= 0 && isatty(fd) && ioctl(fd, TIOCGWINSZ, &size) == 0;
-    return known ? size.ws_col : 0;
+    size_t room = known ? size.ws_col : 0;
+    return table->limit != 0 && (room == 0 || room > table->limit) ? table->limit : room;
+}
+
+/* The next of the @shown columns to leave out, or the number of columns if all must stay. */
+static uint32_t table_least_needed(const struct table *table, uint32_t shown)
+{
+    uint32_t widest = table->column_count;
+    size_t width = 0;
+    for (uint32_t c = 0; c < table->column_count; c++) {
+        const int flags = shown >> c & 1 ? table->columns[c].flags : 0;
+        if (flags & TABLE_SPARE) {
+            return c;
+        }
+        if ((flags & TABLE_OPTIONAL) && table_column_width(table, c) > width) {
+            widest = c;
+            width = table_column_width(table, c);
+        }
+    }
+    return widest;
 }
 
 /* Which columns are shown, as bits: with all of them a terminal may be too narrow, and what is cut
@@ -255,27 +276,40 @@ static uint32_t table_shown(const struct table *table, const struct ctl *ctl)
 {
     bool wide = ctl->format == CTL_WIDE;
     uint32_t shown = 0;
-    size_t room = wide ? 0 : table_room(ctl);
-    if (!wide && table->limit != 0 && (room == 0 || room > table->limit)) {
-        room = table->limit;
-    }
+    size_t room = wide ? 0 : table_room(table, ctl);
     size_t used = 0;
     for (uint32_t c = 0; c < table->column_count; c++) {
-        if (!(table->columns[c].flags & (TABLE_CSV_ONLY | (wide ? 0 : TABLE_WIDE)))) {
+        if (!(table->columns[c].flags & (TABLE_CSV_ONLY | (wide ? 0 : TABLE_WIDE | TABLE_BELOW)))) {
             shown |= 1u << c;
             used += table_column_width(table, c);
         }
     }
-    for (uint32_t c = 0; c < table->column_count && room && used > room + 1; c++) {
-        if ((shown >> c & 1) && (table->columns[c].flags & TABLE_SPARE)) {
-            shown &= ~(1u << c);
-            used -= table_column_width(table, c);
+    while (room && used > room + 1) {
+        const uint32_t c = table_least_needed(table, shown);
+        if (c == table->column_count) {
+            break;
         }
+        shown &= ~(1u << c);
+        used -= table_column_width(table, c);
     }
     return shown;
 }
 
-#ifdef SEQSYNC_WITHOUT_SMARTCOLS
+static bool table_has_lines_below(const struct table *table, const struct ctl *ctl)
+{
+    return ctl->format != CTL_WIDE && (table->columns[table->column_count - 1].flags & TABLE_BELOW);
+}
+
+static void table_print_below(const struct table *table, const struct ctl *ctl, size_t row)
+{
+    const size_t room = table_room(table, ctl);
+    const char *text = table_at(table, row, table->column_count - 1)->text;
+    while (*text != '\0') {
+        const size_t length = text_line_length(text, room > INDENT ? room - INDENT : SIZE_MAX);
+        fprintf(ctl->out, "%*s%.*s\n", INDENT, "", (int)length, text);
+        text += length + strspn(text + length, " ");
+    }
+}
 
 /* Prints @text in @column, whose @width includes the gap, and then the gap or the end of the line.
  */
@@ -299,7 +333,7 @@ static void table_print_cell(const struct ctl *ctl, const struct table_column *c
 }
 
 /* Unlike libsmartcols, this cuts no cell on a narrow terminal. */
-static int table_print_columns(const struct table *table, const struct ctl *ctl)
+static int table_print_plain(const struct table *table, const struct ctl *ctl)
 {
     const uint32_t shown = table_shown(table, ctl);
     const bool has_header = !ctl->no_headers && table->row_count > 0;
@@ -320,8 +354,18 @@ static int table_print_columns(const struct table *table, const struct ctl *ctl)
                                  shown >> c == 1);
             }
         }
+        if (table_has_lines_below(table, ctl)) {
+            table_print_below(table, ctl, row);
+        }
     }
     return 0;
+}
+
+#ifdef SEQSYNC_WITHOUT_SMARTCOLS
+
+static int table_print_columns(const struct table *table, const struct ctl *ctl)
+{
+    return table_print_plain(table, ctl);
 }
 
 #else
@@ -416,7 +460,8 @@ int table_print(const struct table *table, const struct ctl *ctl, struct error *
             r = 0;
             break;
         default:
-            r = table_print_columns(table, ctl);
+            r = table_has_lines_below(table, ctl) ? table_print_plain(table, ctl)
+                                                  : table_print_columns(table, ctl);
             break;
         }
     }

@@ -17,7 +17,9 @@ enum {
     TABLE_TRUNC = 1 << 2, /* may be cut when the terminal is narrow */
     TABLE_SPARE = 1 << 3, /* left out if the terminal is too narrow, the leftmost first */
     TABLE_CSV_ONLY = 1 << 4,
-    TABLE_NO_CSV = 1 << 5, /* for the last columns */
+    TABLE_NO_CSV = 1 << 5,   /* for the last columns */
+    TABLE_OPTIONAL = 1 << 6, /* left out after all spare columns, the widest first */
+    TABLE_BELOW = 1 << 7,    /* for the last column: the default format wraps it below its row */
 };
 
 enum table_mood {

@@ -157,6 +157,25 @@ const char *text_heat_glyph(uint32_t level, bool ascii)
     return ascii ? heat_ascii[cut] : heat_utf8[cut];
 }
 
+size_t text_line_length(const char *text, size_t width)
+{
+    size_t space = 0;
+
+    if (strlen(text) <= width) {
+        return strlen(text);
+    }
+    for (size_t at = width; at > 0; at--) {
+        if (text[at] == ' ' && text[at - 1] == ';') {
+            return at;
+        }
+        space = space == 0 && text[at] == ' ' ? at : space;
+    }
+    while (width > 1 && ((unsigned char)text[width] & 0xc0) == 0x80) {
+        width--; /* not within a character */
+    }
+    return space > 0 ? space : width;
+}
+
 char *text_clean(char *out, size_t size, const char *text)
 {
     return text_escape(out, size, text);

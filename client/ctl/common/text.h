@@ -50,6 +50,10 @@ const char *text_heat_glyph(uint32_t level, bool ascii);
  * users or peers that is not printed as an error, a table or JSON. */
 char *text_clean(char *out, size_t size, const char *text);
 
+/* The bytes of @text for a line of @width: up to the last "; " that fits, or else the last space.
+ */
+size_t text_line_length(const char *text, size_t width);
+
 /* @root as JSON in printable ASCII, which the caller frees; NULL if out of memory. */
 char *text_json_dump(const json_t *root, bool one_line);
 

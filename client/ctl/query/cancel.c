@@ -1,7 +1,9 @@
 /* The verb `cancel`: ends a job, and waits until it has ended. */
 #include "client/ctl/common/ask.h"
 #include "client/ctl/common/show.h"
+#include "client/ctl/query/jobs.h"
 #include "client/ctl/query/query.h"
+#include "client/ctl/query/select.h"
 
 #include <string.h>
 #include <time.h>
@@ -13,11 +15,10 @@ static bool is_listed(const Seqsync__Admin__Answer *answer, const Seqsync__Admin
 {
     for (size_t i = 0; i < answer->n_jobs; i++) {
         const Seqsync__Admin__Job *job = answer->jobs[i];
-        const bool live = strcmp(job->state, "running") == 0 || strcmp(job->state, "forming") == 0;
         const bool same = cancelled->id != 0 ? job->id == cancelled->id
                                              : strcmp(job->name, cancelled->name) == 0 &&
                                                    job->age_seconds >= cancelled->age_seconds;
-        if (live && same) {
+        if (job_is_live(job) && same) {
             return true;
         }
     }
@@ -53,15 +54,12 @@ static int wait_for_end(const struct ctl *ctl, const Seqsync__Admin__Job *job, s
     return error_hint(error, "seqctl status, to see whether the coordinator is reachable");
 }
 
-int cancel_run(struct ctl *ctl, struct error *error)
+static int cancel_by_name(struct ctl *ctl, struct error *error)
 {
     struct ask ask = ASK_NULL;
-    int status = show_check_format(ctl, "cancel", error);
+    int status =
+        ask_daemon(&ask, ctl, SEQSYNC__ADMIN__QUESTION__QUESTION_CANCEL, ctl->words[0], error);
 
-    if (status == EX_OK) {
-        status =
-            ask_daemon(&ask, ctl, SEQSYNC__ADMIN__QUESTION__QUESTION_CANCEL, ctl->words[0], error);
-    }
     if (status == EX_OK && ask.answer->n_jobs != 1) {
         status = error_set(error, EX_PROTOCOL, "PROTOCOL", "the answer holds no job");
     }
@@ -76,4 +74,11 @@ int cancel_run(struct ctl *ctl, struct error *error)
     }
     ask_deinit(&ask);
     return status;
+}
+
+int cancel_run(struct ctl *ctl, struct error *error)
+{
+    const int status = show_check_format(ctl, "cancel", error);
+
+    return status != EX_OK ? status : select_job(ctl, SELECT_TO_END, cancel_by_name, error);
 }

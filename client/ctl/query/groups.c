@@ -1,5 +1,7 @@
 #include "client/ctl/query/groups.h"
 
+#include "client/ctl/query/jobs.h"
+
 #include <ctype.h>
 #include <stdlib.h>
 #include <string.h>
@@ -38,11 +40,6 @@ int groups_index(const char *name)
     return strcspn(digits, ".") <= INDEX_DIGITS_MAX ? (int)strtol(digits, NULL, 10) : -1;
 }
 
-static bool is_live(const Seqsync__Admin__Job *job)
-{
-    return strcmp(job->state, "running") == 0 || strcmp(job->state, "forming") == 0;
-}
-
 static bool same_stem(const char *a, const char *b)
 {
     const size_t length = stem_length(a);
@@ -52,7 +49,7 @@ static bool same_stem(const char *a, const char *b)
 
 bool groups_belongs(const Seqsync__Admin__Job *job, const char *name)
 {
-    return is_live(job) && groups_index(job->name) >= 0 && groups_index(name) < 0 &&
+    return job_is_live(job) && groups_index(job->name) >= 0 && groups_index(name) < 0 &&
            same_stem(job->name, name);
 }
 
@@ -63,9 +60,9 @@ void groups_sort(Seqsync__Admin__Job **jobs, size_t count)
         const int index = groups_index(job->name);
         size_t to = from;
 
-        for (size_t i = 0; i < from && is_live(job); i++) {
+        for (size_t i = 0; i < from && job_is_live(job); i++) {
             const int other = groups_index(jobs[i]->name);
-            if (!is_live(jobs[i]) || (index < 0 && other < 0) ||
+            if (!job_is_live(jobs[i]) || (index < 0 && other < 0) ||
                 !same_stem(job->name, jobs[i]->name)) {
                 continue;
             }

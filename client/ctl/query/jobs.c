@@ -1,18 +1,18 @@
 /* The verb `jobs`. */
 #include "client/ctl/query/jobs.h"
 
-#include "client/ctl/common/ask.h"
 #include "client/ctl/common/show.h"
 #include "client/ctl/common/text.h"
-#include "client/ctl/query/groups.h"
 #include "client/ctl/query/hidden.h"
 #include "client/ctl/query/query.h"
 #include "client/ctl/query/runs.h"
+#include "client/ctl/query/survey.h"
 
 #include <math.h>
 #include <pwd.h>
 #include <string.h>
 
+#define JOBS_WIDTH 120            /* of the default format */
 #define JOBS_GENERATION_COLUMN 22 /* shown when a job is elastic */
 #define JOBS_RUN_COLUMN 27        /* the first of those that are shown when a job is a run */
 #define JOBS_RUN_COLUMNS 3
@@ -25,9 +25,9 @@ static const struct table_column columns[] = {
     {"RANKS", TABLE_RIGHT},
     {"NODES", TABLE_RIGHT | TABLE_SPARE},
     {"TOKENS", TABLE_RIGHT | TABLE_SPARE},
-    {"TOK/S", TABLE_RIGHT},
-    {"STEP TIME", TABLE_RIGHT},
-    {"LOSS", TABLE_RIGHT},
+    {"TOK/S", TABLE_RIGHT | TABLE_OPTIONAL},
+    {"STEP TIME", TABLE_RIGHT | TABLE_OPTIONAL},
+    {"LOSS", TABLE_RIGHT | TABLE_OPTIONAL},
     {"TREND", TABLE_SPARE},
     {"IMBAL", TABLE_RIGHT | TABLE_SPARE},
     {"KV", TABLE_RIGHT | TABLE_WIDE},
@@ -42,14 +42,14 @@ static const struct table_column columns[] = {
     {"LOSS DIFF", TABLE_RIGHT | TABLE_WIDE},
     {"GRAD DIFF", TABLE_RIGHT | TABLE_WIDE},
     [JOBS_GENERATION_COLUMN] = {"GEN", TABLE_RIGHT | TABLE_WIDE},
-    {"REASON", TABLE_CSV_ONLY}, /* scripts find it here, people at the end of the line */
-    {"USER", 0},
-    {"AGE", TABLE_RIGHT},
-    {"SLURM NAME", 0},
+    {"REASON", TABLE_CSV_ONLY}, /* scripts find it here, people after the other columns */
+    {"USER", TABLE_OPTIONAL},
+    {"AGE", TABLE_RIGHT | TABLE_OPTIONAL},
+    {"SLURM NAME", TABLE_OPTIONAL},
     [JOBS_RUN_COLUMN] = {"SPLIT", TABLE_RIGHT | TABLE_WIDE},
-    {"SUMMED", TABLE_RIGHT | TABLE_WIDE},
-    {"PEAK", TABLE_RIGHT | TABLE_WIDE},
-    {"REASON", TABLE_TRUNC | TABLE_NO_CSV},
+    {"SUMMED", TABLE_RIGHT | TABLE_WIDE | TABLE_SPARE},
+    {"PEAK", TABLE_RIGHT | TABLE_WIDE | TABLE_OPTIONAL},
+    {"REASON", TABLE_TRUNC | TABLE_NO_CSV | TABLE_BELOW},
 };
 
 uint64_t job_ns(double seconds)
@@ -68,6 +68,11 @@ static const char *user_name(char *out, size_t size, uint32_t uid)
         snprintf(out, size, "%u", uid);
     }
     return out;
+}
+
+bool job_is_live(const Seqsync__Admin__Job *job)
+{
+    return strcmp(job->state, "running") == 0 || strcmp(job->state, "forming") == 0;
 }
 
 const char *job_state(const Seqsync__Admin__Job *job)
@@ -147,13 +152,20 @@ enum table_mood job_mood(const Seqsync__Admin__Job *job)
     return strcmp(job->state, "failed") == 0 ? TABLE_BAD : TABLE_PLAIN;
 }
 
-static json_t *jobs_json(const Seqsync__Admin__Answer *answer)
+static json_t *jobs_json(const struct survey *survey)
 {
     json_t *jobs = json_array();
-    for (size_t i = 0; i < answer->n_jobs; i++) {
-        json_array_append_new(jobs, job_json(answer->jobs[i]));
+    for (size_t i = 0; i < survey->job_count; i++) {
+        json_t *job = job_json(survey->jobs[i].job);
+        json_object_set_new(job, "admin", text_json(survey->jobs[i].admin));
+        json_array_append_new(jobs, job);
     }
-    return json_pack("{s:s, s:o}", "schema", "seqctl.jobs/1", "jobs", jobs);
+    json_t *unanswered = json_array();
+    for (size_t i = 0; i < survey->unanswered_count; i++) {
+        json_array_append_new(unanswered, text_json(survey->unanswered[i]));
+    }
+    return json_pack("{s:s, s:o, s:o}", "schema", "seqctl.jobs/1", "unanswered", unanswered, "jobs",
+                     jobs);
 }
 
 static void jobs_row(struct table *table, const struct ctl *ctl, const Seqsync__Admin__Job *job)
@@ -215,35 +227,40 @@ static void jobs_row(struct table *table, const struct ctl *ctl, const Seqsync__
     reason_cell(table, job);
 }
 
+static int jobs_print(const struct ctl *ctl, const struct survey *survey, struct error *error)
+{
+    struct table_column shown[sizeof(columns) / sizeof(columns[0])];
+    memcpy(shown, columns, sizeof(columns));
+    struct table *table = table_new(shown, sizeof(columns) / sizeof(columns[0]));
+
+    table_limit(table, JOBS_WIDTH);
+    for (size_t i = 0; i < survey->job_count; i++) {
+        const Seqsync__Admin__Job *job = survey->jobs[i].job;
+        if (job->min_ranks != 0) {
+            shown[JOBS_GENERATION_COLUMN].flags &= ~TABLE_WIDE;
+        }
+        for (size_t k = 0; k < JOBS_RUN_COLUMNS && job->is_run; k++) {
+            shown[JOBS_RUN_COLUMN + k].flags &= ~TABLE_WIDE;
+        }
+        if (ctl->format != CTL_TABLE || job->part_of[0] == '\0') {
+            jobs_row(table, ctl, job);
+        }
+    }
+    const int status = table_print(table, ctl, error);
+    table_free(table);
+    return status;
+}
+
 int jobs_run(struct ctl *ctl, struct error *error)
 {
-    struct ask ask = ASK_NULL;
-    int status = ask_daemon(&ask, ctl, SEQSYNC__ADMIN__QUESTION__QUESTION_JOBS, NULL, error);
-    if (status == EX_OK) {
-        groups_sort(ask.answer->jobs, ask.answer->n_jobs);
-    }
+    struct survey survey;
+    int status = survey_init(&survey, ctl, error);
+
     if (status == EX_OK && ctl->json) {
-        status = show_json(ctl, jobs_json(ask.answer), error);
+        status = show_json(ctl, jobs_json(&survey), error);
     } else if (status == EX_OK && !ctl->quiet) {
-        struct table_column shown[sizeof(columns) / sizeof(columns[0])];
-        memcpy(shown, columns, sizeof(columns));
-        for (size_t i = 0; i < ask.answer->n_jobs; i++) {
-            if (ask.answer->jobs[i]->min_ranks != 0) {
-                shown[JOBS_GENERATION_COLUMN].flags &= ~TABLE_WIDE;
-            }
-            for (size_t k = 0; k < JOBS_RUN_COLUMNS && ask.answer->jobs[i]->is_run; k++) {
-                shown[JOBS_RUN_COLUMN + k].flags &= ~TABLE_WIDE;
-            }
-        }
-        struct table *table = table_new(shown, sizeof(columns) / sizeof(columns[0]));
-        for (size_t i = 0; i < ask.answer->n_jobs; i++) {
-            if (ctl->format != CTL_TABLE || ask.answer->jobs[i]->part_of[0] == '\0') {
-                jobs_row(table, ctl, ask.answer->jobs[i]);
-            }
-        }
-        status = table_print(table, ctl, error);
-        table_free(table);
+        status = jobs_print(ctl, &survey, error);
     }
-    ask_deinit(&ask);
+    survey_deinit(&survey);
     return status;
 }

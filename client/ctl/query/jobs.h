@@ -10,6 +10,9 @@
 /* NULL if out of memory. */
 json_t *job_json(const Seqsync__Admin__Job *job);
 
+/* Whether it is running or forming. */
+bool job_is_live(const Seqsync__Admin__Job *job);
+
 /* For people: "stalled", "suspended", or the state. */
 const char *job_state(const Seqsync__Admin__Job *job);
 

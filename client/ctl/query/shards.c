@@ -11,6 +11,7 @@
 #include "client/ctl/query/jobs.h"
 #include "client/ctl/query/query.h"
 #include "client/ctl/query/runs.h"
+#include "client/ctl/query/select.h"
 
 #include <stdarg.h>
 #include <string.h>
@@ -180,11 +181,7 @@ __attribute__((format(printf, 2, 3))) static void title_line(const struct ctl *c
     va_end(list);
     int indent = 1;
     for (const char *at = line; *at != '\0'; indent = 3) {
-        int length = (int)strlen(at);
-        if (length > WIDTH - indent) {
-            const char *space = memrchr(at, ' ', (size_t)(WIDTH - indent + 1));
-            length = space != NULL && space > at ? (int)(space - at) : WIDTH - indent;
-        }
+        const int length = (int)text_line_length(at, (size_t)(WIDTH - indent));
         fprintf(ctl->out, "%*s%.*s\n", indent, "", length, at);
         at += (size_t)length + strspn(at + length, " ");
     }
@@ -417,7 +414,7 @@ static int groups_run(struct ctl *ctl, bool *found, struct error *error)
     return status;
 }
 
-int shards_run(struct ctl *ctl, struct error *error)
+static int shards_by_name(struct ctl *ctl, struct error *error)
 {
     if (strstr(ctl->words[0], ".model") != NULL && groups_index(ctl->words[0]) < 0) {
         bool found = false;
@@ -438,4 +435,9 @@ int shards_run(struct ctl *ctl, struct error *error)
     }
     ask_deinit(&ask);
     return status;
+}
+
+int shards_run(struct ctl *ctl, struct error *error)
+{
+    return select_job(ctl, SELECT_TO_SHOW, shards_by_name, error);
 }
