@@ -121,7 +121,8 @@ def test_a_daemon_that_cannot_start_fails_every_rank(place):
         Session("a", store=Files())
     """
     for process in place.ranks(script, [0, 1, 1]):
-        assert "daemon of rank 1 cannot start: SEQSYNC_PORT is 'many'" in finish(process, 1)[1]
+        daemon = f"daemon of rank 1 on {socket.gethostname()}"
+        assert f"{daemon} cannot start: SEQSYNC_PORT is 'many'" in finish(process, 1)[1]
 
 
 @pytest.mark.thorough

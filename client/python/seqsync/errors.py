@@ -74,6 +74,13 @@ class UnsupportedError(Error):
         super().__init__(message, code)
 
 
+def may_be_from_unequal_calls(error: Error) -> bool:
+    """Whether advice on the script's calls fits. It does not if a rank or a daemon has died."""
+    if error.code == "WORKER_LOST":
+        return "left the job" in str(error)  # the daemon's words for an end without an error
+    return error.code not in ("DAEMON_LOST", "PEER_LOST", "SHUTDOWN", "UNREACHABLE")
+
+
 class SeqsyncWarning(UserWarning):
     """The category of seqsync's warnings.
 

@@ -71,7 +71,8 @@ def private_daemon(rank: int, world_size: int, store: Any, timeout: float | None
                 release(keep=before)
                 if isinstance(error, Error) or not isinstance(error, OSError | RuntimeError):
                     raise
-                raise Error(f"cannot start private daemons: {error}", "UNREACHABLE") from error
+                text = f"cannot start private daemons on {socket.gethostname()}: {error}"
+                raise Error(text, "UNREACHABLE") from error
             _daemon = (world_size, os.fsencode(f"{directory}/seqsync.sock"))
         return _daemon[1]
 
@@ -278,7 +279,8 @@ class DaemonLaunch(Rendezvous):
             _connections[-1].connect(f"{nodes[leader]['directory']}/supervisor.sock")
         self._part()
         for rank, text in failures:
-            raise Error(f"the private daemon of rank {rank} cannot start: {text}", "UNREACHABLE")
+            daemon = f"the private daemon of rank {rank} on {ranks[rank]['host']}"
+            raise Error(f"{daemon} cannot start: {text}", "UNREACHABLE")
         return str(nodes[leader]["directory"])
 
 

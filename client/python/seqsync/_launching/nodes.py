@@ -77,7 +77,8 @@ class Nodes(Admission):
     def _ask(self, request: Any) -> dict[str, Any]:
         answer: dict[str, Any] = launch.ask(self.supervisor, request)
         if "error" in answer:
-            raise Error(f"the daemon cannot start: {answer['error']}", "UNREACHABLE")
+            text = f"the daemon cannot start on {socket.gethostname()}: {answer['error']}"
+            raise Error(text, "UNREACHABLE")
         return answer
 
     def restart_daemon(self, members: list[dict[str, Any]]) -> None:

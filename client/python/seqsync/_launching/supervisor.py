@@ -24,6 +24,7 @@ import glob
 import json
 import math
 import os
+import re
 import resource
 import select
 import shutil
@@ -41,6 +42,8 @@ STOP_SECONDS = 15
 SIGNAL_SECONDS = 60
 SYS_PIDFD_OPEN = 434  # Some builds of Python lack os.pidfd_open().
 LOGS_KEPT = 20
+NAME_MAX = 63  # of a node
+HOST = socket.gethostname()
 CRASHES_MAX = 10  # within CRASH_SECONDS, after which a daemon is not started again
 CRASH_SECONDS = 60
 SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
@@ -87,17 +90,26 @@ def probe(node: dict[str, Any], starter: socket.socket) -> None:
                     ) from None
 
 
+def node_names(nodes: list[dict[str, Any]]) -> list[str]:
+    """Returns the names by which errors and seqctl call the nodes. Several may share a host."""
+    if not all("host" in node for node in nodes):  # one has release 0.7
+        return [f"node-{index}" for index in range(len(nodes))]
+    hosts = (re.sub(r"[^A-Za-z0-9_-]", "-", node["host"].partition(".")[0]) for node in nodes)
+    return [f"node-{index}.{host}"[:NAME_MAX] for index, host in enumerate(hosts)]
+
+
 def configuration(directory: str, settings: dict[str, Any], nodes: list[dict[str, Any]]) -> str:
+    names = node_names(nodes)
     text = (
-        f"[node]\nname = node-{settings['node']}\nruntime-dir = {directory}\n"
+        f"[node]\nname = {names[settings['node']]}\nruntime-dir = {directory}\n"
         f"state-dir = {directory}\n"
         f"[timeouts]\njoin = {settings['timeout']}s\nstep = {settings['timeout']}s\n"
     )
     if len(nodes) > 1:
         text += f"[security]\nsecret-key-file = {directory}/key\n[peers]\n"
-        for index, node in enumerate(nodes):
+        for name, node in zip(names, nodes, strict=True):
             host = f"[{node['address']}]" if ":" in node["address"] else node["address"]
-            text += f"member = node-{index} tcp://{host}:{node['port']} {node['key']}\n"
+            text += f"member = {name} tcp://{host}:{node['port']} {node['key']}\n"
     return text
 
 
@@ -134,7 +146,8 @@ class Daemon:
 
     def replace(self, nodes: list[dict[str, Any]]) -> bool:
         """Follows the death of the daemon. Returns whether another has taken its place."""
-        print(f"seqsync: the daemon has ended\n{self.tail()}", end="", file=sys.stderr, flush=True)
+        text = f"seqsync: the daemon has ended on {HOST}\n{self.tail()}"
+        print(text, end="", file=sys.stderr, flush=True)
         now = time.monotonic()
         self.crashes = [x for x in self.crashes if x > now - CRASH_SECONDS] + [now]
         if not self.settings["survives_crash"] or len(self.crashes) > CRASHES_MAX:
@@ -166,7 +179,8 @@ class Daemon:
             kept = Path(shutil.move(self.log, f"{self.directory}.log"))
             kept.chmod(0o600)
             if self.failed:  # Of any other failure, the ranks' error is the last word.
-                print(f"seqsync: the daemon's log is in {kept}", file=sys.stderr, flush=True)
+                text = f"seqsync: the daemon's log is in {kept} on {HOST}"
+                print(text, file=sys.stderr, flush=True)
             own = [
                 x
                 for x in kept.parent.glob("seqsync-????????.log")
@@ -220,7 +234,7 @@ def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="seqsync-", dir=base))
     protect_from_cleaners(directory)
     remove_abandoned(base)
-    node = {"directory": directory, "address": address}
+    node = {"directory": directory, "address": address, "host": HOST}
     if address is not None:
         node["port"] = reserve_ports(address, stack)
         key = subprocess.check_output([program, "--genkey", f"{directory}/key"], timeout=30)
@@ -300,7 +314,7 @@ def serve_ranks(
                     fatal = []
                     polled = None
                     break
-                print("seqsync: torchrun has ended", file=sys.stderr)
+                print(f"seqsync: torchrun has ended on {HOST}", file=sys.stderr)
                 return
             if source is listener:
                 ranks.append(listener.accept()[0])

@@ -9,7 +9,7 @@ from typing import TypeVar
 import torch
 from torch import nn
 
-from seqsync.errors import Error, UnsupportedError
+from seqsync.errors import Error, UnsupportedError, may_be_from_unequal_calls
 from seqsync.torch._core.consistency.handshakes import Intent
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
@@ -159,7 +159,7 @@ class Meetings:
 
     def explained(self, error: Error) -> Error:
         """Returns `error` with advice, if it says that a rank has not come to a meeting."""
-        if error.code not in _ABSENCES:
+        if error.code not in _ABSENCES or not may_be_from_unequal_calls(error):
             return error
         return type(error)(
             f"{error}; all ranks must make the same training calls of "
