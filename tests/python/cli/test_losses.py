@@ -24,6 +24,16 @@ def test_seqctl_names_its_host(place):
     assert f"missing on {HOST} (UNREACHABLE)" in finish(command, os.EX_UNAVAILABLE)[1]
 
 
+def test_a_rank_names_the_host_of_its_lost_daemon(place):
+    (rank,) = place.ranks(WAITS, [0])
+    assert line(rank) == "1"
+    (daemon,) = place.processes("seqsyncd")
+    os.kill(daemon, signal.SIGKILL)
+    place.wait_for_end("supervisor")
+    _, text = finish(rank, 1)
+    assert f"seqsync.sock on {HOST} " in text and f"the daemon has ended on {HOST}" in text
+
+
 def test_private_daemons_name_the_host_of_a_lost_rank(place):
     first, second = place.ranks(WAITS, [0, 1])
     assert line(first) == line(second) == "2"
