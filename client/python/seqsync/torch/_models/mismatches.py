@@ -14,7 +14,7 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-from seqsync.errors import Error
+from seqsync.errors import Error, may_be_from_unequal_calls
 from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import tree
@@ -26,7 +26,6 @@ _ALONE = (
     "to validate or sample on one rank alone, put its calls inside "
     "`with seqsync.torch.unsplit(model)`"
 )
-_LEFT = "left the job"  # the daemon's words for a rank that has ended without an error
 
 
 class Modes(NamedTuple):
@@ -95,6 +94,8 @@ def _trains(module: nn.Module) -> bool:
 
 def explain_absence(error: Error, module: nn.Module, is_submodule: bool) -> str | None:
     """Returns a better message for an `error` at the start of a call, if there is one."""
+    if not may_be_from_unequal_calls(error):
+        return None
     name = type(module).__name__
     if is_submodule and block.covering(module):
         return f"{error}; inside seqsync.torch.split, all ranks must call {name} together"
@@ -105,7 +106,7 @@ def explain_absence(error: Error, module: nn.Module, is_submodule: bool) -> str 
         )
     if _trains(module):
         return None
-    if error.code == "WORKER_LOST" and _LEFT in str(error):
+    if error.code == "WORKER_LOST":
         cause, _, _ = str(error).partition("; ")
         return f"{cause}, but a call of {name} needs all ranks, also in evaluation; {_ALONE}"
     if error.code == "TIMEOUT":

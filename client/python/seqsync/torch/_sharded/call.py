@@ -23,7 +23,7 @@ from torch import Tensor
 
 from seqsync import _packages
 from seqsync._patching import patched
-from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.errors import Error, UnsupportedError, may_be_from_unequal_calls, warn
 from seqsync.torch._core.call import Call
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
@@ -292,7 +292,8 @@ class SplitCall(Call):
         except Error as error:
             if READ_REMEDY in str(error) or self.runtime.min_ranks:
                 raise
-            with_remedy = type(error)(f"{error}; {READ_REMEDY}", error.code)
+            remedy = f"; {READ_REMEDY}" if may_be_from_unequal_calls(error) else ""
+            with_remedy = type(error)(f"{error}{remedy}", error.code)
             self.abort(with_remedy)
             raise with_remedy from None
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel, StoppingCriteriaList
 
 from seqsync._patching import patched
-from seqsync.errors import Error
+from seqsync.errors import Error, may_be_from_unequal_calls
 from seqsync.torch._core import streams
 from seqsync.torch._core.consistency.handshakes import Intent
 from seqsync.torch._core.runtime import Runtime
@@ -60,6 +60,8 @@ def _meet(adapter: AdapterState) -> None:
             adapter.reads.before_collective(Intent.CALL)
         runtime.revive()
     except Error as error:
+        if not may_be_from_unequal_calls(error):
+            raise
         raise type(error)(
             f"{error}; inside seqsync.torch.split, all ranks must call generate together; on one "
             "rank alone, call it inside seqsync.torch.unsplit(model)",
