@@ -73,6 +73,25 @@ static void status_problems(const struct ctl *ctl, const status_t *status)
     }
 }
 
+/* Counts a run as one job. The status includes its parts, which only the list of jobs tells. */
+static uint32_t count_running(const struct ctl *ctl, const status_t *status)
+{
+    struct ask ask = ASK_NULL;
+    struct error ignored = {0};
+    uint32_t count = status->jobs_running;
+
+    if (status->n_runs > 0 &&
+        ask_daemon(&ask, ctl, SEQSYNC__ADMIN__QUESTION__QUESTION_JOBS, NULL, &ignored) == EX_OK) {
+        count = 0;
+        for (size_t i = 0; i < ask.answer->n_jobs; i++) {
+            const Seqsync__Admin__Job *job = ask.answer->jobs[i];
+            count += strcmp(job->state, "running") == 0 && job->part_of[0] == '\0';
+        }
+    }
+    ask_deinit(&ask);
+    return count;
+}
+
 static void status_text(const struct ctl *ctl, const status_t *status)
 {
     char a[32];
@@ -89,7 +108,7 @@ static void status_text(const struct ctl *ctl, const status_t *status)
     status_problems(ctl, status);
     fprintf(out, " nodes     %u up   %u down\n", status->nodes_up, status->nodes_down);
     fprintf(out, " jobs      %u running   %u forming        workers  %u connected\n",
-            status->jobs_running, status->jobs_forming, status->workers);
+            count_running(ctl, status), status->jobs_forming, status->workers);
     for (size_t i = 0; i < status->n_runs; i++) {
         const Seqsync__Admin__Job *run = status->runs[i];
         char summary[128];

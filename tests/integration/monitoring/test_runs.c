@@ -75,6 +75,7 @@ static void any_node_shows_and_cancels_the_run_as_one_job(void **state)
     await(WORDS("shards", "job", "-o", "csv"), "\n2,1,host0,");
     await(WORDS("status", "--json"), "\"peak_bytes\"");
     assert_int_equal(cluster_counter(&cluster, ASKED, "jobs_running"), 3);
+    await(WORDS("status"), " 2 running ");
     await(WORDS("metrics"), "job_step{job_name=\"job\"} 7\n");
     assert_non_null(strstr(output, "bytes{job_name=\"job\",rank=\"3\",host=\"host1\"} 1003\n"));
     assert_non_null(strstr(output, "job_step{job_name=\"part\"} 7\n"));
