@@ -53,7 +53,7 @@ struct daemon {
     struct signals signals;
     uv_timer_t status_timer;
     uv_timer_t drain_timer;
-    uint64_t drain_until_ns; /* 0 before the first SIGTERM */
+    uint32_t sigterms;
     uv_poll_t exit_poll;
     bool polls_exit;
     bool stopping;
@@ -295,32 +295,39 @@ static void daemon_stop(struct daemon *daemon, const char *why)
 static void daemon_on_drain(uv_timer_t *timer)
 {
     struct daemon *daemon = timer->data;
-    const char *job = daemon->stopping ? NULL : driver_drain(daemon->driver);
 
-    if (job != NULL && loop_now_ns() < daemon->drain_until_ns) {
-        return;
+    if (daemon->stopping || driver_drain(daemon->driver)) {
+        uv_timer_stop(timer);
+        daemon_stop(daemon, "SIGTERM");
     }
-    if (job != NULL) {
-        log_msg(LOG_LEVEL_WARNING, "job %s has not paused within [timeouts] drain", job);
-    }
-    uv_timer_stop(timer);
-    daemon_stop(daemon, "SIGTERM");
 }
 
-/* Stops once the running turns have ended. A second SIGTERM stops at once. */
+/*
+ * Stops once the running turns have ended. A second SIGTERM gives up the late jobs, but lets those
+ * pause that have gone on meanwhile. A third stops at once.
+ */
 static void daemon_drain(struct daemon *daemon)
 {
-    const bool is_first = daemon->drain_until_ns == 0 && !daemon->stopping;
-    const char *job = is_first ? driver_drain(daemon->driver) : NULL;
-
-    if (job == NULL) {
+    daemon->sigterms++;
+    if (daemon->stopping || daemon->sigterms > 2) {
         daemon_stop(daemon, "SIGTERM");
         return;
     }
-    log_msg(LOG_LEVEL_NOTICE, "SIGTERM: waiting up to %.0f s for job %s to end its turns",
-            (double)config.drain_ns * 1e-9, job);
-    daemon->drain_until_ns = loop_now_ns() + config.drain_ns;
-    (void)notify_extend_ns(config.drain_ns + STOP_NS);
+    if (daemon->sigterms == 2) {
+        driver_drain_force(daemon->driver);
+        return;
+    }
+    const uint64_t longest_ns = driver_drain_begin(daemon->driver);
+    if (driver_drain(daemon->driver)) {
+        daemon_stop(daemon, "SIGTERM");
+        return;
+    }
+    const char *job = driver_awaited_job(daemon->driver);
+    if (job != NULL) {
+        log_msg(LOG_LEVEL_NOTICE, "SIGTERM: waiting up to %.0f s for job %s to end its turns",
+                (double)config.drain_ns * 1e-9, job);
+    }
+    (void)notify_extend_ns(longest_ns + STOP_NS);
     uv_timer_start(&daemon->drain_timer, daemon_on_drain, DRAIN_INTERVAL_MS, DRAIN_INTERVAL_MS);
 }
 
@@ -329,7 +336,7 @@ static void daemon_on_restart(void *ctx)
     struct daemon *daemon = ctx;
 
     daemon->stopping = true;
-    daemon->restarts = daemon->drain_until_ns == 0;
+    daemon->restarts = daemon->sigterms == 0;
     log_msg(LOG_LEVEL_NOTICE, "the member list has changed: restarting");
     (void)notify_reloading();
     driver_close(daemon->driver, daemon_on_closed, daemon);

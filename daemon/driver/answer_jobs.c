@@ -251,7 +251,7 @@ void answer_jobs(struct driver *driver, uint32_t uid, Seqsync__Admin__Answer *an
     const size_t live = answer->n_jobs;
     for (; next < count; next++) {
         /* A generation that is being replaced is no job that has failed. */
-        bool replaced = false;
+        bool replaced = runs_goes_on_without(driver, &views[next], views, count);
         for (size_t i = 0; i < live && views[next].min_ranks != 0; i++) {
             replaced |= strcmp(answer->jobs[i]->name, views[next].name) == 0 &&
                         seqsync_is_recoverable(views[next].end->code);

@@ -61,12 +61,17 @@ int driver_new(uv_loop_t *loop, void *zmq, const struct config *config, int list
 /* Required with etcd. @on_restart comes when a new member list is due, and calls driver_close(). */
 void driver_on_restart(struct driver *driver, void (*on_restart)(void *ctx), void *ctx);
 
-/*
- * Asks the jobs that can pause to do so. Returns the name of one that has not yet, which is valid
- * until the loop's next turn, or NULL. Call it repeatedly, and driver_close() as soon as it is
- * NULL.
- */
-const char *driver_drain(struct driver *driver);
+/* This daemon wants to stop; see core/state/drain.h. Returns the longest that this can take. */
+uint64_t driver_drain_begin(struct driver *driver);
+
+/* Ends the wait for the jobs that have been asked so far. */
+void driver_drain_force(struct driver *driver);
+
+/* The name of the job that the drain waits for, or NULL. Valid until the loop's next turn. */
+const char *driver_awaited_job(struct driver *driver);
+
+/* Has the jobs pause. Call it repeatedly, and driver_close() as soon as it returns true. */
+bool driver_drain(struct driver *driver);
 
 /*
  * Orderly shutdown: jobs end with SHUTDOWN, workers and peers are told, all sockets close.

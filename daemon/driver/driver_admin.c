@@ -168,6 +168,20 @@ static void status_jobs(struct driver *driver, Seqsync__Admin__Status *status)
     }
 }
 
+static void status_drain(struct driver *driver, Seqsync__Admin__Status *status)
+{
+    if (driver->drain.limit_ns == 0) {
+        return;
+    }
+    const char *job = driver_awaited_job(driver);
+    const double seconds = (double)(driver_now(driver) - driver->drain.begun_ns) * 1e-9;
+    status_add_problem(
+        driver, status,
+        answer_text(driver,
+                    "DRAINING the daemon has been draining for %.0f s: it waits for %s%s to pause",
+                    seconds, job != NULL ? "job " : "its jobs", job != NULL ? job : ""));
+}
+
 /* What was sent again long ago is no reason to keep a node out. */
 static void status_damage(struct driver *driver, Seqsync__Admin__Status *status)
 {
@@ -248,6 +262,7 @@ static void answer_status(struct driver *driver, Seqsync__Admin__Answer *answer)
     status->node = answer_text(driver, "%s", driver->names[driver->node]);
     status->version = answer_text(driver, "%s", SEQSYNC_VERSION_STRING);
     status->uptime_ns = driver_now(driver) - driver->started_ns;
+    status_drain(driver, status);
     status_store(driver, status);
     status_peers(driver, status);
     status_jobs(driver, status);

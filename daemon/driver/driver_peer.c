@@ -109,6 +109,9 @@ static void peer_on_message(void *ctx, uint32_t node, const Seqsync__Peer__PeerM
         driver_feed(driver, &(struct event){.kind = EVENT_MESSAGE,
                                             .now_ns = driver_now(driver),
                                             .message = {.node = node, .message = &message}});
+        if (driver->closing && message.kind == MESSAGE_PAUSE) {
+            driver_end_unasked_jobs(driver);
+        }
         return;
     }
     if (convert_entry_in(from, driver->node_count, &entry)) {

@@ -6,6 +6,7 @@
 
 #include "daemon/cluster/control_log.h"
 #include "daemon/cluster/etcd/store.h"
+#include "daemon/core/state/drain.h"
 #include "daemon/core/types/engine.h"
 #include "daemon/driver/driver.h"
 #include "daemon/driver/notes.h"
@@ -96,6 +97,7 @@ struct driver {
     struct control_log log;
     struct driver_store store;
     struct quota quota;
+    struct drain drain;
     struct lanes *lanes;
     struct bulk *bulk;
     struct curve *curve;
@@ -202,6 +204,8 @@ void driver_plan_calls(struct driver *driver, struct driver_worker *worker,
                        const Seqsync__Worker__PlanCalls *message);
 
 /* driver_pause.c */
+/* A run that forms while its coordinator closes must not begin a turn. */
+void driver_end_unasked_jobs(struct driver *driver);
 void driver_poll_pause(struct driver *driver, struct driver_worker *worker,
                        const Seqsync__Worker__PollPause *message);
 

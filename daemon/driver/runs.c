@@ -7,6 +7,7 @@
 #include <seqsync/status.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 #define PASSED_ON_PER_TICK 1024 /* reports that the coordinator sends, on average */
 #define LAST_TICKS 2            /* in which the last reports reach the coordinator */
@@ -94,15 +95,28 @@ static bool ended_before(const struct job_view *a, const struct job_view *b)
     return a->end != NULL && (int64_t)(b->born_ns - a->born_ns) > (int64_t)a->age_ns;
 }
 
+static bool has_lost_daemon(const struct job_end *end)
+{
+    return end->code == SEQSYNC_ERR_SHUTDOWN || end->code == SEQSYNC_ERR_PEER_LOST;
+}
+
+/* Whether the ranks open a run's own job again after @end, as _run_job.py does. */
+static bool is_reopened_after(const struct job_end *end)
+{
+    return has_lost_daemon(end) || end->code == SEQSYNC_ERR_NO_CAPACITY ||
+           end->code == SEQSYNC_ERR_NO_MEMORY || end->code == SEQSYNC_ERR_TIMEOUT ||
+           end->code == SEQSYNC_ERR_CHECKSUM;
+}
+
 /* Another launch may have had the same names, earlier or later. */
 static bool is_same_launch(const struct job_view *run, const struct job_view *part)
 {
     if (part->end == NULL) {
         return run->end == NULL;
     }
-    const bool lost_daemon =
-        part->end->code == SEQSYNC_ERR_SHUTDOWN || part->end->code == SEQSYNC_ERR_PEER_LOST;
-    return !ended_before(run, part) && (lost_daemon || !ended_before(part, run));
+    const bool is_own = strcmp(run->name, part->name) == 0;
+    const bool is_reopened = is_own ? is_reopened_after(part->end) : has_lost_daemon(part->end);
+    return !ended_before(run, part) && (is_reopened || !ended_before(part, run));
 }
 
 const struct run *runs_owner(const struct driver *driver, const struct job_view *part)
@@ -123,6 +137,37 @@ const struct run *runs_owner(const struct driver *driver, const struct job_view 
         }
     }
     return NULL;
+}
+
+/* Whether @part was open when the job @run ended, and has not failed since. */
+static bool outlives(const struct job_view *part, const struct job_view *run)
+{
+    const int64_t later_ns = (int64_t)(part->born_ns + part->age_ns - run->born_ns - run->age_ns);
+
+    return part->uid == run->uid && !ended_before(run, part) &&
+           (part->state == JOB_RUNNING || (part->state == JOB_ENDED && later_ns > 0));
+}
+
+bool runs_goes_on_without(const struct driver *driver, const struct job_view *ended,
+                          const struct job_view *views, uint32_t count)
+{
+    if (!is_reopened_after(ended->end)) {
+        return false;
+    }
+    /* A failed attempt to reopen the job has no reports, so any run of its name counts. */
+    for (const struct run *run = driver->notes.runs; run != NULL; run = run->next) {
+        struct job_view own;
+        if (!engine_job_view(driver->engine, run->job, &own) || own.uid != ended->uid ||
+            strcmp(own.name, ended->name) != 0) {
+            continue;
+        }
+        for (uint32_t i = 0; i < count; i++) {
+            if (outlives(&views[i], ended) && names_job(run, report_key(views[i].name))) {
+                return true;
+            }
+        }
+    }
+    return false;
 }
 
 /* Takes a local rank's shard from the first of its jobs that has a plan. */

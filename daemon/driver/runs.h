@@ -44,6 +44,10 @@ struct run *runs_find(const struct driver *driver, uint64_t job);
 /* The run of which job @part is a part, or NULL. Valid until the next tick. */
 const struct run *runs_owner(const struct driver *driver, const struct job_view *part);
 
+/* Whether @ended is a run's own job, and a part in @views[count] shows that the run has gone on. */
+bool runs_goes_on_without(const struct driver *driver, const struct job_view *ended,
+                          const struct job_view *views, uint32_t count);
+
 /* The host's name as the rank has reported it, or else its node's. */
 const char *runs_host(const struct driver *driver, const struct run *run,
                       const struct job_view *view, uint32_t rank);

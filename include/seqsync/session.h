@@ -185,7 +185,8 @@ uint64_t seqsync_session_generation(const struct seqsync_session *session);
 /*
  * Sets *@ret_asked to 1 if a daemon that the job needs wants to stop, and else to 0. From the first
  * call on, such a daemon waits until one rank passes a @paused other than 0, or for its [timeouts]
- * drain. The job then ends with SHUTDOWN or PEER_LOST, and the ranks may open it again.
+ * drain. The job then ends with SHUTDOWN or PEER_LOST, and the ranks may open it again. If another
+ * job is late, a paused job ends with SHUTDOWN before the daemon stops, so that it can go on.
  *
  * Make the first call before seqsync_session_register(), and repeat it several times a second. Not
  * collective. A daemon of 0.6.0 or older never asks.

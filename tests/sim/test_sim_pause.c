@@ -51,13 +51,17 @@ static void poll_pause(struct sim *sim, uint32_t rank, bool paused)
 
 static void drain(struct sim *sim, uint32_t node)
 {
-    sim_feed(sim, node, &(struct event){.kind = EVENT_DRAIN});
+    const uint64_t job = sim_job_id(sim, script.nodes[0], "job");
+
+    sim_feed(sim, node, &(struct event){.kind = EVENT_DRAIN, .drain = {.job = job}});
     sim_elapse_ms(sim, SETTLE_MS);
 }
 
 static bool waits(const struct sim *sim, uint32_t node)
 {
-    return engine_unpaused_job(sim_engine(sim, node)) != NULL;
+    struct pause_view view;
+
+    return engine_pauses(sim_engine(sim, node), &view, 1) == 1 && view.state != PAUSE_DONE;
 }
 
 static uint32_t asked_ranks(const struct sim *sim)
@@ -98,6 +102,8 @@ static void a_job_is_waited_for_from_its_first_poll_on(void **state)
         assert_false(waits(sim, node));
         poll_pause(sim, 0, false);
         assert_true(waits(sim, node));
+        assert_int_equal(asked_ranks(sim), 0);
+        drain(sim, node);
         assert_int_equal(asked_ranks(sim), RANKS);
         finish(sim);
     }

@@ -768,7 +768,7 @@ void engine_step(struct engine *engine, const struct event *event, struct action
         on_worker(engine, event);
         break;
     case EVENT_DRAIN:
-        pause_drain(engine);
+        pause_ask(engine, event->drain.job);
         break;
     case EVENT_WORKER_LOST:
         on_worker_lost(engine, event);

@@ -35,8 +35,8 @@ void engine_forming_waits(const struct engine *engine, const char *name, char *r
 
 uint32_t engine_conductor(const struct engine *engine);
 
-/* The name of a job for which this daemon should wait before it stops, or NULL. See job.h. */
-const char *engine_unpaused_job(const struct engine *engine);
+/* Lists the jobs that need this daemon and can pause. Returns their number. See job.h. */
+uint32_t engine_pauses(const struct engine *engine, struct pause_view *ret, uint32_t max);
 bool engine_job_is_asked_to_pause(const struct engine *engine, uint64_t id);
 
 /* False if job @id does not run here. */

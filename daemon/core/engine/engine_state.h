@@ -17,7 +17,6 @@ struct engine {
     uint64_t now_ns;   /* of the event in hand, see engine_time_ns() */
     uint64_t stood_ns; /* for how long this daemon has stood still */
     uint32_t conductor;
-    bool draining; /* this daemon wants to stop */
     uint64_t term;
     struct outbox out;
     struct liveness liveness;

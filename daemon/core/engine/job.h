@@ -84,6 +84,7 @@ struct engine_job {
     enum job_state state;
     enum job_phase phase;
     enum pause_state pause;
+    uint64_t pause_ns;  /* when that last rose */
     bool failing;       /* told the conductor, waiting for the committed end */
     bool tables_idle;   /* ended: its tables go at the next event */
     struct job_end end; /* failing, FAILED, ENDED */
@@ -256,7 +257,7 @@ void pause_worker(struct engine *engine, struct engine_job *job, bool paused);
 void pause_message(struct engine *engine, struct engine_job *job, uint32_t node,
                    enum pause_state state);
 
-/* This daemon wants to stop, or still does. Asks the next job that needs it to pause. */
-void pause_drain(struct engine *engine);
+/* This daemon wants to stop, and asks job @id to pause if that needs it. */
+void pause_ask(struct engine *engine, uint64_t id);
 
 #endif

@@ -262,11 +262,9 @@ static void tell_others(struct engine *engine, const struct engine_job *job)
 
 static void raise_to(struct engine *engine, struct engine_job *job, enum pause_state state)
 {
-    if (state == PAUSE_ABLE && engine->draining) {
-        state = PAUSE_ASKED;
-    }
     if (state > job->pause) {
         job->pause = state;
+        job->pause_ns = engine->now_ns;
         tell_others(engine, job);
     }
 }
@@ -289,27 +287,27 @@ void pause_message(struct engine *engine, struct engine_job *job, uint32_t node,
     }
 }
 
-void pause_drain(struct engine *engine)
+void pause_ask(struct engine *engine, uint64_t id)
 {
-    engine->draining = true;
     for (uint32_t i = 0; i < engine->slots; i++) {
-        if (needs_this_node(engine, engine->jobs[i]) && engine->jobs[i]->pause == PAUSE_ABLE) {
-            raise_to(engine, engine->jobs[i], PAUSE_ASKED);
-            return; /* the messages of all jobs might not fit the actions of one event */
+        struct engine_job *job = engine->jobs[i];
+        if (needs_this_node(engine, job) && job->id == id && job->pause == PAUSE_ABLE) {
+            raise_to(engine, job, PAUSE_ASKED);
         }
     }
 }
 
-const char *engine_unpaused_job(const struct engine *engine)
+uint32_t engine_pauses(const struct engine *engine, struct pause_view *ret, uint32_t max)
 {
-    for (uint32_t i = 0; i < engine->slots; i++) {
+    uint32_t count = 0;
+
+    for (uint32_t i = 0; i < engine->slots && count < max; i++) {
         const struct engine_job *job = engine->jobs[i];
-        if (needs_this_node(engine, job) && job->pause != PAUSE_UNABLE &&
-            job->pause != PAUSE_DONE) {
-            return job->name;
+        if (needs_this_node(engine, job) && job->pause != PAUSE_UNABLE) {
+            ret[count++] = (struct pause_view){job->id, job->name, job->pause, job->pause_ns};
         }
     }
-    return NULL;
+    return count;
 }
 
 bool engine_job_is_asked_to_pause(const struct engine *engine, uint64_t id)

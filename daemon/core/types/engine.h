@@ -214,7 +214,7 @@ enum event_kind {
     EVENT_SUSPENDED,  /* all its ranks have been stopped for some more time */
     EVENT_WORKER_LAYERS,
     EVENT_WORKER_PAUSE, /* see job.h */
-    EVENT_DRAIN,        /* this daemon wants to stop; repeated while it waits for a job */
+    EVENT_DRAIN,        /* this daemon wants to stop, and asks a job to pause */
 };
 
 /* What ranks found when they compared a batch with the same one without a sequence that is cut. */
@@ -409,6 +409,9 @@ struct event {
             uint32_t worker;
             bool paused;
         } pause;
+        struct {
+            uint64_t job;
+        } drain;
     };
 };
 
@@ -629,6 +632,13 @@ struct job_view {
     uint32_t loss_count;
     struct verdict verdict;    /* the last one; known to nodes with ranks */
     const struct job_end *end; /* FAILED, ENDED */
+};
+
+struct pause_view {
+    uint64_t job;
+    const char *name;
+    enum pause_state state;
+    uint64_t since_ns; /* when it reached that state */
 };
 
 /* A running job that makes no progress on this node. */
