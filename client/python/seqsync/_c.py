@@ -37,6 +37,7 @@ BUCKETS_MAX = 16384
 COLLECTIVES_MAX = 16
 TRANSFERS_MAX = 112
 DAEMON_LOSSES = "DAEMON_LOST", "PEER_LOST", "SHUTDOWN"
+SHORTAGES = "NO_CAPACITY", "NO_MEMORY"
 # The names of the statuses for which the inline function seqsync_is_recoverable() holds.
 RECOVERABLE = frozenset(
     "WORKER_LOST PEER_LOST DAEMON_LOST SHUTDOWN TIMEOUT CHECKSUM REGROUP".split()

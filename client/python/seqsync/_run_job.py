@@ -11,6 +11,9 @@ rank owns the run's job, and asks several times a second whether a daemon wants 
 
 A crash leads straight to the third stage. A rank that waits for the others at the start of a call
 then repeats that meeting. Inside a turn, it raises.
+
+The third stage also follows if only the run's job ends. A daemon ends it to let a paused run go on
+while another is late (daemon/core/state/drain.h). It may also fail, as at a full quota.
 """
 
 from __future__ import annotations
@@ -23,12 +26,15 @@ import json
 import logging
 import math
 import os
+import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from seqsync import _c, _session, _waits
 from seqsync._holds import gate
+from seqsync._launching.launch import is_listening
 from seqsync._session import Session
 from seqsync.errors import Error
 
@@ -36,9 +42,13 @@ POLL_SECONDS = 0.2
 _RETRY_SECONDS = 0.02  # between two votes, and at first between two attempts to connect
 _SERVICE_SECONDS = 120.0  # for a shared daemon to come back; a silent node gets as long
 _PRIVATE_SECONDS = 60.0
+_DOUBTFUL_SECONDS = 5.0  # for a daemon that may never have been there
+_SHORTAGE_SECONDS = 5.0  # the longest time between two attempts that a daemon has no room for
+_EAGER_VOTES = 100  # later ones come with the polls, or a hung rank would seem busy
 _EXIT_SECONDS = 5.0
 _LOCK_SECONDS = 0.2  # between two looks at whether the job still runs
 _VOTE = 255  # what the run's thread brings to a meeting
+_OWN_FAILURES = *_c.SHORTAGES, "TIMEOUT", "CHECKSUM"  # also in daemon/driver/runs.c
 
 on_poll: list[Callable[[Session], None]] = []
 summed_bytes = 0
@@ -115,12 +125,64 @@ def _is_asked_to_pause(session: Session, is_paused: bool = False) -> bool:
     return bool(is_asked.value)
 
 
+class _FirstWait:
+    """Has a run that starts wait for a shared daemon that is away."""
+
+    def __init__(self) -> None:
+        self._path = _session.shared_socket()
+        self._folder, self._name = os.path.split(os.path.abspath(self._path))
+        self._since: float | None = None
+
+    def for_service(self) -> None:
+        """Keeps this node from starting a private daemon while its service restarts."""
+        with contextlib.suppress(OSError):  # systemd keeps the folder only over a restart
+            # A daemon that stops removes its socket, and one that crashes leaves it.
+            away_seconds = abs(time.time() - os.stat(self._folder).st_mtime)
+            has_crashed = os.path.exists(self._path)
+            limit = _DOUBTFUL_SECONDS if has_crashed else _SERVICE_SECONDS - away_seconds
+            while not is_listening(os.fsencode(self._path)):
+                if not self._wait(f"none listens at {self._path}", limit):
+                    break
+        self._since = None
+
+    def may_retry(self, error: Error) -> bool:
+        if error.code not in (*_c.DAEMON_LOSSES, "UNREACHABLE"):
+            return False
+        is_usual = self._name == "seqsync.sock" and os.path.isdir(self._folder)
+        limit = _SERVICE_SECONDS if is_usual or os.path.exists(self._path) else _DOUBTFUL_SECONDS
+        return self._wait(_first_clause(error), limit)
+
+    def _wait(self, cause: str, limit: float) -> bool:
+        """Sleeps briefly, or returns False once the waits have taken `limit` seconds."""
+        if limit <= 0:
+            return False
+        if self._since is None:
+            self._since = _waits.running_time()
+            text = "seqsync: rank %d on %s waits up to %.0f s for a daemon (%s)"
+            _log.warning(text, _session.launched_ranks()[0], socket.gethostname(), limit, cause)
+        time.sleep(POLL_SECONDS)
+        return _waits.running_time() < self._since + limit
+
+
+def _first_clause(error: Error) -> str:
+    return str(error).partition("; ")[0]
+
+
 class _RunJob:
     """Holds the job and its thread. See Note [Restarts of a daemon]."""
 
     def __init__(self, owner: str) -> None:
         _, size = _session.launched_ranks()
-        session = Session("run", owner=owner, cp_size=size, before_register=_is_asked_to_pause)
+        wait = _FirstWait()
+        if not os.environ.get("SEQSYNC_SOCKET"):
+            wait.for_service()
+        session = Session(
+            "run",
+            owner=owner,
+            cp_size=size,
+            before_register=_is_asked_to_pause,
+            may_retry=wait.may_retry,
+        )
         session.ledger.close()  # its waits are no part of a deadlock of the script
         self.session = session
         self.nodes = self._gather_numbers(session.query("session_node", session))  # of each rank
@@ -141,12 +203,14 @@ class _RunJob:
     def _run(self) -> None:
         try:
             while self._may_come_back(cause := self._follow()):
-                gate.close(cause)
-                self._say(f"waits for a daemon to come back ({str(cause).partition('; ')[0]})")
+                if cause.code in _c.DAEMON_LOSSES or not gate.is_passable():
+                    gate.close(cause)
+                    self._say(f"waits for a daemon to come back ({_first_clause(cause)})")
+                else:  # the turns need only their own jobs
+                    gate.open(self._timeout)
+                    self._say(f"opens its own job again ({_first_clause(cause)})")
                 if not self._reconnect(cause):
                     return
-                gate.open(self._timeout, has_restarted=True)
-                self._say("goes on with the restarted daemon")
         finally:
             gate.open(0)  # the script gets its error from its own job
 
@@ -156,7 +220,7 @@ class _RunJob:
 
     def _may_come_back(self, cause: Error) -> bool:
         session = self.session
-        if session.closed or cause.code not in _c.DAEMON_LOSSES:
+        if session.closed or cause.code not in (*_c.DAEMON_LOSSES, *_OWN_FAILURES):
             return False
         # A private daemon stops in good order only at the end of its launch.
         return session.is_on_shared_daemon or (cause.code != "SHUTDOWN" and session.has_supervisor)
@@ -165,13 +229,16 @@ class _RunJob:
         """Polls the daemon until the job ends, and returns the cause."""
         session = self.session
         is_paused = False
+        votes = 0
         try:
             while True:
-                is_asked = self.is_asked_to_pause = _is_asked_to_pause(session, is_paused)
+                with session.in_background():
+                    is_asked = self.is_asked_to_pause = _is_asked_to_pause(session, is_paused)
                 if is_asked and not is_paused:
                     is_paused = self._vote()
+                    votes += 1
                 self._report()
-                self._stopped.wait(_RETRY_SECONDS if is_asked else POLL_SECONDS)
+                self._stopped.wait(_RETRY_SECONDS if 0 < votes < _EAGER_VOTES else POLL_SECONDS)
         except Error as error:
             self.number = 0
             self.is_asked_to_pause = False
@@ -183,31 +250,53 @@ class _RunJob:
 
     def _vote(self) -> bool:
         """Returns whether no rank has a hold, and then leaves the gate closed. Collective."""
-        with self.session.lock:
+        with self.session.in_background():
             # No gate is closed while a rank's thread is late, or another has borrowed the job.
-            if set(_gather_byte(self.session, _VOTE)) != {_VOTE}:
+            if not self._have_all_come_to_vote():
                 return False
             are_all_idle = all(self._gather_numbers(gate.close_if_unused()))
         if not are_all_idle:
             gate.delay()
         return are_all_idle
 
+    def _have_all_come_to_vote(self) -> bool:
+        """Reports while it waits, so that only a frozen rank is silent. Collective."""
+        session = self.session
+        size = session.world_size
+        values = ctypes.create_string_buffer(size)
+        operands = bytes([_VOTE]), values, (ctypes.c_int64 * size)(*[1] * size), None, _c.U8
+        handle = ctypes.c_void_p()
+        session.call("all_gather_begin", session, None, *operands, ctypes.byref(handle))
+        seen = 0
+        while not session.query("collective_test", handle):
+            self._report()
+            seen = session.query("collective_sleep", session, seen, int(1000 * POLL_SECONDS))
+            session.call("collective_check", session)
+        session.call("collective_wait", handle, None)
+        return set(values.raw) == {_VOTE}
+
     def _reconnect(self, cause: Error) -> bool:
         """Tries for as long as the script runs. Its own wait at the gate has the deadline."""
         seconds = _RETRY_SECONDS
         while not self._stopped.wait(seconds) and self._may_come_back(cause):
-            with contextlib.suppress(Error):
+            try:
                 self.session.reconnect()
                 self._report()  # so that the new daemon knows the other jobs as the run's
-                return self._reconnect_other_jobs()
-            seconds = min(2 * seconds, POLL_SECONDS)
+                return self._reconnect_other_jobs(cause)
+            except Error as error:
+                is_full = error.code in _c.SHORTAGES
+            if is_full and not any(x.has_lost_daemon() for x in _session.reconnectable()):
+                gate.open(self._timeout)
+            seconds = min(2 * seconds, _SHORTAGE_SECONDS if is_full else POLL_SECONDS)
         return False
 
-    def _reconnect_other_jobs(self) -> bool:
-        """Reopens the jobs that have needed the lost daemon. Collective."""
+    def _reconnect_other_jobs(self, cause: Error) -> bool:
+        """Reopens the jobs that have needed a lost daemon, and opens the gate. Collective."""
         sessions = _session.reconnectable()
         names = set().union(*self._gather([x.name for x in sessions if x.has_lost_daemon()]))
         lost = sorted((x for x in sessions if x.name in names), key=lambda x: x.name)
+        if names and gate.is_passable():
+            gate.close(cause)
         if not all(self._gather_numbers(gate.wait_until_unused(lost))):
             return False
         by_rank = self._gather({x.name: x.ledger.tally() for x in lost if not x.closed})
@@ -220,6 +309,8 @@ class _RunJob:
             with contextlib.suppress(Error):  # its next use raises that error
                 session.reconnect(lambda: self.session.call("collective_check", self.session))
         self.number = self._agree_on_number()  # which fails if a daemon was lost again
+        gate.open(self._timeout, has_restarted=not gate.is_passable())
+        self._say("goes on with the restarted daemon" if names else "goes on")
         return True
 
     def _agree_on_number(self) -> int:

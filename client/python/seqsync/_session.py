@@ -13,7 +13,7 @@ import sys
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from seqsync import _c, _messages, _patches, _waits
@@ -81,6 +81,11 @@ def _defaults() -> _c.SessionDefaults:
 def launched_ranks() -> tuple[int, int]:
     """The rank and the world size that a new session would have."""
     return _ranks(None, None, _defaults())
+
+
+def shared_socket() -> str:
+    """The path at which a new session would look for a shared daemon."""
+    return os.fsdecode(_defaults().socket_path)
 
 
 def open_sessions() -> list[Session]:
@@ -181,6 +186,7 @@ class Session:
 
     `before_register` gets the session each time that it has joined its job. A session with the
     attribute `on_reconnect` is opened again after a restart of a daemon; see _run_job.py.
+    If the job cannot form on a shared daemon, `may_retry` says whether to try again.
     """
 
     def __init__(
@@ -197,6 +203,7 @@ class Session:
         cp_size: int = 0,
         first_rank: int | None = None,
         before_register: Callable[[Session], object] = lambda _: None,
+        may_retry: Callable[[Error], bool] = lambda _: False,
     ) -> None:
         global _explicit
         if not min_ranks:
@@ -226,7 +233,7 @@ class Session:
         self.name = name
         self._buckets = buckets
         self._before_register = before_register
-        self._while_reconnecting: Callable[[], None] | None = None
+        self._background_check: Callable[[], None] | None = None
         self._recovers = False
         self._is_backend = name.startswith("dist")  # which decides the calls that a remedy names
         self.lock = threading.RLock()
@@ -265,13 +272,14 @@ class Session:
         _open.append(self)
         _latest_jobs.appendleft(options.job)
         try:
-            self._connect(options, daemon.is_shared)
-            self.step_timeout: float = self.query("session_step_timeout_ms", self) / 1000
-            if min_ranks:
-                self._joined()
-            else:
-                before_register(self)
-                self.register(buckets)
+            while True:
+                try:
+                    self._form(checks_daemons=daemon.is_shared)
+                    break
+                except Error as error:
+                    if self.closed or not (daemon.is_shared and may_retry(error)):
+                        raise
+                self._free_handle()
         except BaseException as error:
             self.abort(error)
             raise
@@ -309,13 +317,25 @@ class Session:
         run_name = run_name if is_named else _UUID.sub(b"run", run_name)  # it has no other run
         return _Daemon(path, run_name, timeout, is_shared=False)
 
-    def _connect(self, options: _c.SessionOptions, is_shared: bool) -> None:
+    def _form(self, checks_daemons: bool) -> None:
         """Opens the C session, which waits for the other ranks."""
-        if is_shared:  # A rank that has found no daemon would never come.
+        if checks_daemons:  # A rank that has found no shared daemon would never come.
             self.ledger.check = functools.partial(rendezvous.check_daemons, seen=[])
+        options = ctypes.byref(self._options)
         handle = ctypes.byref(self._handle)
-        self.call("session_open_interruptible", ctypes.byref(options), self._callback, None, handle)
+        self.call("session_open_interruptible", options, self._callback, None, handle)
         self.ledger.check = None
+        self.step_timeout: float = self.query("session_step_timeout_ms", self) / 1000
+        if self._elastic:
+            self._joined()
+        else:
+            self._before_register(self)
+            self.register(self._buckets)
+
+    def _free_handle(self) -> None:
+        handle = self._handle
+        self._handle = ctypes.c_void_p()  # first, since another thread may fork at any time
+        _c.function("session_close")(handle)
 
     def register(self, buckets: Sequence[_c.BucketShape]) -> None:
         """Registers no exchanges, since each attention layer is added at its first call."""
@@ -335,22 +355,24 @@ class Session:
         finally:
             self.lock.release()
 
+    @contextlib.contextmanager
+    def in_background(self, check: Callable[[], None] = lambda: None) -> Iterator[None]:
+        """Takes the lock for calls whose waits are not the script's. `check` runs during them."""
+        with self.lock, patched(self, "_background_check", check):
+            yield
+
     def reconnect(self, check: Callable[[], None] = lambda: None) -> None:
         """Forms the job again, under its name and with its buckets. Collective.
 
         `check` runs while it waits, and closes the session if it raises.
         """
-        with self.lock, patched(self, "_while_reconnecting", check):
+        with self.in_background(check):
             self.check_usable()
             self.commit = None
             if self.on_reconnect:
                 self.on_reconnect()
-            handle = self._handle
-            self._handle = ctypes.c_void_p()  # first, since another thread may fork at any time
-            _c.function("session_close")(handle)
-            self._connect(self._options, is_shared=False)
-            self._before_register(self)
-            self.register(self._buckets)
+            self._free_handle()
+            self._form(checks_daemons=False)
 
     def reopen(self) -> None:
         """Joins the next generation of an elastic job. An error of this call is final."""
@@ -381,8 +403,8 @@ class Session:
             while not self._ended:
                 yield 0
                 ctypes.pythonapi.PyErr_CheckSignals()
-                if self._while_reconnecting:
-                    self._while_reconnecting()
+                if self._background_check:
+                    self._background_check()
                     continue
                 need = self.ledger.need_of_call(self._calling)
                 self._wait = (self._wait or _waits.Wait(self.ledger, need)).tick()
@@ -424,7 +446,7 @@ class Session:
             if self._in_handler:
                 raise Error("a signal handler cannot use a seqsync session during one of its waits")
             self._calling = name
-            if not self._while_reconnecting:  # the ledger follows the script
+            if not self._background_check:  # the ledger follows the script
                 self.ledger.enter_call(name)
             try:
                 result = _c.function(name)(*arguments)
@@ -583,9 +605,7 @@ class Session:
             self._leave(None)
             if self in _open and not self._in_handler:
                 _open.remove(self)
-                handle = self._handle
-                self._handle = ctypes.c_void_p()
-                _c.function("session_close")(handle)
+                self._free_handle()
 
 
 def _describe(cause: BaseException, rank: int) -> str:

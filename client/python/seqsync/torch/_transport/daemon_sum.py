@@ -47,9 +47,12 @@ class SharedBuffer:
         self._job = 0  # with which the memory ends
         self._address = 0
         self._size = 0
+        self._shortage: str | None = None  # the code with which it has ended a job in a sum
 
     def reserve(self, job: int, size: int) -> None:
         """Gets at least `size` bytes in the run's `job`, or raises `Error`."""
+        if self._shortage:  # or each sum would end the reopened job
+            raise Error("a daemon has had no memory for an earlier sum", self._shortage)
         if self._size < size or self._job != job:
             self.free()
             with _run_job.borrowed(job) as session:
@@ -77,7 +80,7 @@ class SharedBuffer:
         """
         in_flight: deque[ctypes.c_void_p] = deque()
         begun = done = 0  # in bytes
-        with contextlib.suppress(Error):
+        try:
             while done < x.nbytes:
                 while begun < x.nbytes and len(in_flight) < _CHUNKS_IN_FLIGHT:
                     in_flight.append(self._begin(x, begun))
@@ -86,6 +89,8 @@ class SharedBuffer:
                 address, size = self._chunk(x, done)
                 ctypes.memmove(x.data_ptr() + done, address, size)
                 done += size
+        except Error as error:
+            self._shortage = error.code if error.code in _c.SHORTAGES else None
         return done // x.itemsize
 
     def _chunk(self, x: Tensor, offset: int) -> tuple[int, int]:
