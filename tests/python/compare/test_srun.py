@@ -81,3 +81,10 @@ def test_a_task_on_another_node_runs_nothing(start, finish, out, as_task):
 def test_which_commands_of_srun_can_be_guarded(words, reason):
     found = why_unguarded(["srun", *words.split()])
     assert reason in found if reason else found is None
+
+
+def test_srun_is_found_behind_a_program_that_runs_it():
+    assert why_unguarded("salloc -N1 srun bash train.sh".split())
+    assert why_unguarded("timeout 1h /usr/bin/srun --export=NONE python train.py".split())
+    assert not why_unguarded("env A=1 srun python train.py".split())
+    assert not why_unguarded("python train.py --name srun".split())

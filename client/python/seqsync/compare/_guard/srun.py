@@ -19,15 +19,17 @@ REMEDY = (
     "Put srun first, as in `srun -N1 -n1 seqsync-compare ... -- torchrun ...`, or pass "
     "--overwrite / to run without protection"
 )
+_FIRST_WORDS = "srun", "salloc", "env", "nice", "nohup", "time", "timeout"
 _TAKES_VALUE = re.compile(r"-\w|--[\w-]+")  # or else it is a flag
 _IMPORT_SECONDS = 120
 
 
 def why_unguarded(command: Sequence[str]) -> str | None:
-    if Path(command[0]).name != "srun":
+    names = [Path(word).name for word in command]
+    if names[0] not in _FIRST_WORDS or "srun" not in names:
         return None
     exported = os.environ.get("SRUN_EXPORT_ENV") or os.environ.get("SLURM_EXPORT_ENV", "ALL")
-    for previous, word in itertools.pairwise(command):
+    for previous, word in itertools.pairwise(command[names.index("srun") :]):
         if previous == "--export" or word.startswith("--export="):
             exported = word.removeprefix("--export=")
         if word.startswith("-"):
