@@ -254,6 +254,16 @@ def training_call_on_rank_0(job):
         dist.barrier()
 
 
+def second_names_on_rank_0(job):
+    """Sockeye's rank 0 keeps a decoder in the model, which it builds of the model's own layers."""
+    model = job.wrap()
+    (net,) = job.nets
+    for name in "before_training", "later":
+        if job.rank == 0:
+            setattr(net, name, nn.Sequential(net.first, net.last))
+        job.train(model, lambda x, _: error(model(x), x), steps=1)
+
+
 def training_in_eval_mode(job):
     model = job.wrap().eval()
     job.train(model, lambda x, _: error(model(x), x))
@@ -650,6 +660,7 @@ FOR_DDP = (
     *(reentrant_checkpoints, sync_chosen_after_the_call, scaled_float16, frozen_critic),
     *(gradient_penalty, adaptive_weight, backward_to_named_weights, weights_outside_the_call),
     *(head_in_the_loss, contrastive_loss_in_the_model, collective_between_the_layers),
+    second_names_on_rank_0,
     *(validation_on_rank_0, training_in_eval_mode, forward_called_directly),
     *(backbone_called_directly, all_skip_but_step, unused_weights, static_graph),
     *(communication_hook, joining, barrier_and_new_group, modes_of_the_script),

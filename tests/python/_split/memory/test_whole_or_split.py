@@ -73,9 +73,7 @@ def test_eval_mode_in_two_groups(launch):
 
 
 @pytest.mark.thorough
-def test_eval_mode_with_zero(launch, with_deepspeed, monkeypatch):
-    """ZeRO-2 has no vote between layers, so only the timeout ends rank 0's wait."""
-    monkeypatch.setenv("SEQSYNC_STEP_TIMEOUT", "30s")
+def test_eval_mode_with_zero(launch, with_deepspeed):
     launch(compare, 2, [(x, loop) for x in ("ZeRO-2", "ZeRO-3") for loop in IN_EVAL_MODE])
 
 

@@ -109,6 +109,7 @@ class Weights:
         """
         if group.size == 1:
             return set()
+        weights = _under_first_names(weights)
         new = self.new(weights)
         frozen = {name: x for name, x in weights.items() if not (x.requires_grad or name in new)}
         frozen = {name: x for name, x in frozen.items() if id(x) not in self.unused}
@@ -137,6 +138,12 @@ class Weights:
         if differences.is_offloaded(x, device):
             return (earlier.identity, earlier.writes) != (stamp.identity, stamp.writes)
         return earlier != stamp
+
+
+def _under_first_names(weights: Named) -> Named:
+    """One rank may have a second name for a weight, as in a decoder that it has built alone."""
+    names: dict[int, str] = {}
+    return {name: x for name, x in weights.items() if names.setdefault(id(x), name) == name}
 
 
 def _stamp(x: Tensor, parts: Sequence[Tensor]) -> _Stamp:

@@ -237,13 +237,14 @@ class _Route:
         model = self._model
         holding.release("another call")
         needs_turns = self._step is not None or self._has_gradients or not self._surely_fits()
-        place = "" if self._step else source_line()
+        # No rank can gather weights alone, so calls at different lines are then the same call.
+        place = "" if self._step or model.gathers else source_line()
         if self._step:
             seconds = max(compat.group_timeouts(), default=offers.LONG_WAIT_SECONDS)
             result = model.meetings.offer(self._offered, needs_turns, seconds)
         else:
             seconds = offers.LONG_WAIT_SECONDS if self._seems_to_train() else offers.WAIT_SECONDS
-            result = model.meetings.offer(self._offered, needs_turns, seconds, place, place)
+            result = model.meetings.offer(self._offered, needs_turns, seconds, source_line(), place)
         if result.needs_turns:
             return (yield from self._run_accepted())
         self._whole = note.short_call(self._name, model)
