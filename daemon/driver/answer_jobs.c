@@ -280,7 +280,8 @@ Seqsync__Admin__Job *answer_find_job(struct driver *driver, const char *name, ui
             strcmp(job->state, job_state_text(JOB_FORMING)) == 0) {
             return job;
         }
-        text = answer_text(driver, "job \"%s\" has ended", name);
+        const bool is_paused = strcmp(job->state, "paused") == 0;
+        text = answer_text(driver, "job \"%s\" %s", name, is_paused ? "is paused" : "has ended");
     }
     answer_error(driver, answer, SEQSYNC_ERR_INVALID, text, "seqctl jobs");
     return NULL;

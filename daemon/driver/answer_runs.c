@@ -92,5 +92,7 @@ void answer_run(struct driver *driver, const struct job_view *view, Seqsync__Adm
     add_totals(run, job);
     if (view->state == JOB_RUNNING) {
         add_ranks(driver, run, view, job);
+    } else if (owner == NULL && runs_is_paused(run, view)) {
+        job->state = answer_text(driver, "paused");
     }
 }

@@ -91,8 +91,9 @@ bool driver_drain(struct driver *driver)
             driver_break_job(driver, pause->job, SEQSYNC_ERR_SHUTDOWN, (int32_t)driver->node, why,
                              "open the job again");
         } else if (is_over && pause->state != PAUSE_DONE) {
-            log_msg(LOG_LEVEL_WARNING, "job %s has not paused within [timeouts] drain",
-                    pause->name);
+            log_msg(LOG_LEVEL_WARNING, "job %s has not paused %s", pause->name,
+                    driver->drain.forced_ns != 0 ? "before the second SIGTERM"
+                                                 : "within [timeouts] drain");
         }
     }
     return is_over;

@@ -4,13 +4,16 @@
 #include "daemon/driver/driver_private.h"
 #include "proto/report.h"
 
+#include <errno.h>
 #include <seqsync/status.h>
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
-#define PASSED_ON_PER_TICK 1024 /* reports that the coordinator sends, on average */
-#define LAST_TICKS 2            /* in which the last reports reach the coordinator */
+#define PASSED_ON_PER_TICK 1024         /* reports that the coordinator sends, on average */
+#define LAST_TICKS 2                    /* in which the last reports reach the coordinator */
+#define REOPEN_NS (120 * RUN_SECOND_NS) /* that ranks wait for a daemon, as in _run_job.py */
 
 /* ---- the list ---- */
 
@@ -168,6 +171,23 @@ bool runs_goes_on_without(const struct driver *driver, const struct job_view *en
         }
     }
     return false;
+}
+
+bool runs_is_paused(const struct run *run, const struct job_view *view)
+{
+    bool has_local_rank = false;
+
+    if (view->end == NULL || !has_lost_daemon(view->end)) {
+        return false;
+    }
+    for (uint32_t rank = 0; rank < view->rank_count; rank++) {
+        const int32_t pid = view->ranks[rank].pid;
+        if (pid > 0 && kill(pid, 0) < 0 && errno == ESRCH) {
+            return false;
+        }
+        has_local_rank |= pid > 0;
+    }
+    return has_local_rank || run->ended_ticks * NOTES_TICK_NS < REOPEN_NS;
 }
 
 /* Takes a local rank's shard from the first of its jobs that has a plan. */

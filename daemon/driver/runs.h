@@ -48,6 +48,9 @@ const struct run *runs_owner(const struct driver *driver, const struct job_view 
 bool runs_goes_on_without(const struct driver *driver, const struct job_view *ended,
                           const struct job_view *views, uint32_t count);
 
+/* Whether @run has lost a daemon, and its ranks may still open its job @view again. */
+bool runs_is_paused(const struct run *run, const struct job_view *view);
+
 /* The host's name as the rank has reported it, or else its node's. */
 const char *runs_host(const struct driver *driver, const struct run *run,
                       const struct job_view *view, uint32_t rank);

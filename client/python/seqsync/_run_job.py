@@ -284,6 +284,8 @@ class _RunJob:
                 self._report()  # so that the new daemon knows the other jobs as the run's
                 return self._reconnect_other_jobs(cause)
             except Error as error:
+                if error.code == "JOB_FAILED" and "cancelled" in str(error):  # by seqctl
+                    return False
                 is_full = error.code in _c.SHORTAGES
             if is_full and not any(x.has_lost_daemon() for x in _session.reconnectable()):
                 gate.open(self._timeout)

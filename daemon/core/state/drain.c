@@ -73,7 +73,8 @@ bool drain_decide(struct drain *drain, struct drain_job *jobs, uint32_t count, u
     if (now_ns >= drain->begun_ns + DRAIN_LIMITS * drain->limit_ns) {
         return true;
     }
-    if (drain->forced_ns != 0 || asked_ns >= drain->begun_ns + drain->limit_ns) {
+    if (drain->forced_ns != 0 ||
+        asked_ns >= drain->begun_ns + (DRAIN_LIMITS - 2) * drain->limit_ns) {
         return !ask(drain, jobs, count, /* only_stuck= */ false) && late == NULL;
     }
     if (late == NULL) {

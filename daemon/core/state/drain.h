@@ -5,14 +5,14 @@
  * They come back as new jobs, which are asked once the late one has paused or has had its time.
  *
  * Each job has the whole limit from when it is asked. Only a job that was asked within the first
- * limit makes others resume, so the daemon stops within DRAIN_LIMITS of them.
+ * two limits makes others resume, so the daemon stops within DRAIN_LIMITS of them.
  */
 #ifndef SEQSYNC_CORE_DRAIN_H
 #define SEQSYNC_CORE_DRAIN_H
 
 #include "daemon/core/types/engine.h"
 
-#define DRAIN_LIMITS 3
+#define DRAIN_LIMITS 4
 
 enum drain_action {
     DRAIN_NOTHING,

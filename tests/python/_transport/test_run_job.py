@@ -189,6 +189,38 @@ def test_a_run_starts_while_a_daemon_is_away(launch, tmp_path, node, is_named):
     launch(main)
 
 
+@thorough
+@pytest.mark.parametrize("node", [0, 1])
+def test_a_paused_run_has_not_failed_and_can_be_cancelled(launch, tmp_path, node):
+    def main():
+        set_variable(2)
+        with Service(tmp_path) as service:
+            job = Job("DDP")
+            model = job.wrap()
+            job.backward(error(model(job.batch()), 1), model)
+            until(lambda: "test.model" not in seqctl(service, job.rank, "jobs"), "a report")
+            session = _run_job._run.session
+            may_open = threading.Event()
+            if job.rank == 1:
+                reconnect = session.reconnect
+                session.reconnect = lambda: may_open.wait(DEADLINE) and reconnect()
+            meet()
+            if job.rank == 0:
+                service.stop(node)
+                until(lambda: "paused" in seqctl(service, 1 - node, "jobs"), "the pause")
+                assert "failed" not in seqctl(service, 1 - node, "jobs")
+                service.start(node)
+                until(lambda: "forming" in seqctl(service, 0, "jobs"), "the new job")
+                seqctl(service, 0, "cancel", "test.run")
+                until(lambda: not _run_job._run._thread.is_alive(), "the end of the attempts")
+                with pytest.raises(seqsync.Error):
+                    model(job.batch())
+            meet()
+            may_open.set()
+
+    launch(main)
+
+
 def test_a_mistyped_socket_fails(ranks, tmp_path):
     def main():
         _run_job._DOUBTFUL_SECONDS = 0.1

@@ -87,6 +87,15 @@ static void a_resumed_job_may_hang_too(void **state)
     assert_int_equal(scene.paused[0], 2 + 4);
 }
 
+static void a_long_save_may_follow_a_hung_job(void **state)
+{
+    struct scene scene = {.needs = {1, 1, NEVER}, .needs_later = {0, 240, 0}};
+
+    (void)state;
+    (void)play(&scene);
+    assert_int_equal(scene.paused[0], 2 + 4);
+}
+
 static void a_job_with_a_silent_rank_stays_paused(void **state)
 {
     struct scene scene = {.needs = {1, 1, 100}, .jobs[0].silent = true};
@@ -125,6 +134,7 @@ int main(void)
         cmocka_unit_test(healthy_jobs_go_on_beside_a_hung_one),
         cmocka_unit_test(a_job_that_is_known_to_be_stuck_is_asked_first),
         cmocka_unit_test(a_resumed_job_may_hang_too),
+        cmocka_unit_test(a_long_save_may_follow_a_hung_job),
         cmocka_unit_test(a_job_with_a_silent_rank_stays_paused),
         cmocka_unit_test(force_gives_up_only_the_late_job),
         cmocka_unit_test(jobs_of_any_steps_pause_together),
