@@ -197,7 +197,7 @@ def test_a_paused_run_has_not_failed_and_can_be_cancelled(launch, tmp_path, node
         with Service(tmp_path) as service:
             job = Job("DDP")
             model = job.wrap()
-            job.backward(error(model(job.batch()), 1), model)
+            job.train(model, lambda x, _: error(model(x), x))
             until(lambda: "test.model" not in seqctl(service, job.rank, "jobs"), "a report")
             session = _run_job._run.session
             may_open = threading.Event()

@@ -10,8 +10,9 @@ from turns.support import launch as launch
 from turns.support import set_variable
 from turns.support import with_deepspeed as with_deepspeed
 
-from _split.support import PROBES, WIDTH, Block, Job, Net, compare, error, expecting
+from _split.support import PROBES, WIDTH, Block, Job, Net, compare, count, error, expecting
 from _split.test_loops import needs_fsdp
+from seqsync.torch import local_part
 
 pytestmark = pytest.mark.slow
 
@@ -73,7 +74,9 @@ def test_eval_mode_in_two_groups(launch):
 
 
 @pytest.mark.thorough
-def test_eval_mode_with_zero(launch, with_deepspeed):
+def test_eval_mode_with_zero(launch, with_deepspeed, monkeypatch):
+    """ZeRO-2 has no vote between layers, so rank 0 may wait until the timeout."""
+    monkeypatch.setenv("SEQSYNC_STEP_TIMEOUT", "30s")
     launch(compare, 2, [(x, loop) for x in ("ZeRO-2", "ZeRO-3") for loop in IN_EVAL_MODE])
 
 
@@ -171,3 +174,30 @@ def large_table(job):
 def test_any_large_argument_is_known_after_one_turn(launch):
     for _, ((split, _, texts),) in launch(compare, 2, [("DDP", large_table)]):
         assert split["passes"] == 3 + 1 and len(texts) == 1
+
+
+class TimeFirst(Net):
+    """Takes [tokens, samples, features] and stores its attention scores, as XLM does."""
+
+    def forward(self, x):
+        x = self.first(x.transpose(0, 1))
+        for block in self.blocks:
+            q, k, v = block.qkv(x).chunk(3, -1)
+            x = x + block.out((q @ k.mT).softmax(-1) @ v)
+        count("tokens", x.shape[:2].numel())
+        count("own tokens", local_part(x).shape[:2].numel())
+        return self.last(x)
+
+
+def longer_validation(job):
+    """It has as many tokens as a training batch, but four times the scores."""
+    model = job.wrap(lambda: TimeFirst(12))
+    job.train(model, lambda *_: error(model(job.batch(2400).view(300, 8, WIDTH)), 1), steps=2)
+    PROBES.clear()
+    with torch.no_grad():
+        job.log.append(error(model(job.batch(2400).view(1200, 2, WIDTH)), 1).item())
+
+
+@pytest.mark.thorough
+def test_the_first_axis_may_have_the_tokens(launch):
+    launch(compare, 2, [("DDP", longer_validation)])

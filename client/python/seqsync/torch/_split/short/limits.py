@@ -19,7 +19,7 @@ from torch import nn
 from seqsync.torch._internals import tree
 from seqsync.torch._models.cost import AssumedTransformer
 from seqsync.torch._models.record import RecordedCall
-from seqsync.torch._sharded.call import SplitCall
+from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
 from seqsync.torch._sharded.reporting.footprint import Footprint
 from seqsync.torch._split.short import head
 from seqsync.torch._split.short.demand import LOGIT_BYTES, Demand, Scale, WeightBytes
@@ -222,7 +222,10 @@ class Limits:
         """Later turns may have shown that the measured one had fewer tokens than it seemed."""
         assert self.demand
         ratio = tokens / min(self.demand.tokens, self.predict(self.demand.sizes))
-        return Scale(ratio, max(ratio * self.demand.samples / samples, 1))
+        length = max(ratio * self.demand.samples / samples, 1)
+        if self.demand.samples >= MIN_TOKENS:  # So long a first axis may be that of the tokens.
+            length = max(length, samples / self.demand.samples)
+        return Scale(ratio, length)
 
     @property
     def has_turns(self) -> bool:
