@@ -180,7 +180,7 @@ def tiles_of_one_model():
         loss.backward(retain_graph=True)
     assert mode.rows == TILE, "the tokens of all samples count"
     assert [x.stretches for x in explain(model).compiled] == [2]
-    assert "2 x Layer.forward ran 2 stretches in tiles, 5 at most" in str(explain(model))
+    assert "2 x Layer.forward: 2 parts ran in up to 5 tiles" in str(explain(model))
     loss.backward()
     (2 * reference(x)).backward()
     assert_same_gradients(model, reference)

@@ -200,8 +200,8 @@ class Report(_Figures):
             ]
         lines = []
         for x in self.tiled:
-            stretches = "1 stretch" if x.stretches == 1 else f"{x.stretches} stretches"
-            lines.append(f"{x.calls} x {x.function} ran {stretches} in tiles, {x.tiles} at most")
+            parts = "1 part" if x.stretches == 1 else f"{x.stretches} parts"
+            lines.append(f"{x.calls} x {x.function}: {parts} ran in up to {x.tiles} tiles")
         return lines
 
     def _gather_lines(self) -> list[str]:
