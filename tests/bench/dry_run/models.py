@@ -7,7 +7,7 @@ import math
 import diffusers
 import torch
 import transformers
-from diffusers.models.transformers import transformer_wan
+from diffusers.models.transformers import transformer_hunyuan_video, transformer_wan
 from torch.nn.attention.varlen import varlen_attn
 from torch.nn.functional import scaled_dot_product_attention
 
@@ -154,6 +154,7 @@ class HunyuanVideo:
 
     layers: int = 20
     mlp_width: int = 12288
+    prompt: int = 256  # tokens, with its padding
 
     def build(self, layers):
         model = diffusers.HunyuanVideoTransformer3DModel(
@@ -167,9 +168,28 @@ class HunyuanVideo:
 
     def script(self, model, frames):
         clip = zeros(1, 16, frames, 90, 160)
-        mask = (torch.arange(256) < 100)[None].cuda()
-        inputs = clip, zeros(1), zeros(1, 256, 4096), mask, zeros(1, 768), zeros(1)
+        mask = (torch.arange(self.prompt) < 100)[None].cuda()
+        inputs = clip, zeros(1), zeros(1, self.prompt, 4096), mask, zeros(1, 768), zeros(1)
         return lambda: (model(*inputs).sample.float() - clip).square().mean()
+
+    def with_ulysses(self, model):
+        """The clip is split. Every rank has the whole prompt, which follows it in attention."""
+
+        def with_shard_of_prompt(x):
+            return torch.cat([x[:, : -self.prompt], ulysses.shard(x[:, -self.prompt :])], 1)[0]
+
+        def attention(q, k, v, **_):
+            out = ulysses.attention(_dense, *map(with_shard_of_prompt, (q, k, v)))[None]
+            clip, prompt = out.flatten(2).tensor_split([q.shape[1] - self.prompt], 1)
+            return torch.cat([clip, ulysses.Gather.apply(prompt)], 1).view(q.shape)
+
+        transformer_hunyuan_video.dispatch_attention_fn = attention
+        model.rope.register_forward_hook(
+            lambda _, __, out: [ulysses.shard(x[None])[0] for x in out]
+        )
+        model.x_embedder.register_forward_hook(lambda _, __, out: ulysses.shard(out))
+        model.proj_out.register_forward_hook(lambda _, __, out: ulysses.Gather.apply(out))
+        return self.script
 
 
 def _checkpoint_on_host(layer, *args):

@@ -82,6 +82,14 @@ class Measurement(NamedTuple):
     job: Job
 
 
+def _hunyuan_video(gpus: int, seconds: float) -> Measurement:
+    ulysses_ranks = gpus if gpus > 1 else None
+    job = Job(
+        models.HunyuanVideo(), [33, 33], gpus, ulysses_ranks, has_fsdp=False, depth=20, warm_up=1
+    )
+    return Measurement("HunyuanVideo, a video of 129 frames", seconds, 50, _denoise, job)
+
+
 MEASUREMENTS = {
     "mpt-64k": Measurement(
         "MPT-7B, a step with samples of 64k",
@@ -104,13 +112,10 @@ MEASUREMENTS = {
         _denoise,
         Job(models.Wan(), [21, 21], 8, ulysses_ranks=8, depth=3, warm_up=1),
     ),
-    "hunyuan-video": Measurement(
-        "HunyuanVideo, a video of 129 frames",
-        1904.08,
-        50,
-        _denoise,
-        Job(models.HunyuanVideo(), [33, 33], 1, has_fsdp=False, depth=20, warm_up=1),
-    ),
+    "hunyuan-video": _hunyuan_video(1, 1904.08),
+    "hunyuan-video-2": _hunyuan_video(2, 925.04),
+    "hunyuan-video-4": _hunyuan_video(4, 514.08),
+    "hunyuan-video-8": _hunyuan_video(8, 337.58),
 }
 # The estimates in the manual, by job and unit.
 RECORDED = {
@@ -119,7 +124,10 @@ RECORDED = {
     "mpt-64k": {"s": 43.9},
     "mpt-8k": {"s": 15.1},
     "wan-video": {"s": 177},
-    "hunyuan-video": {"s": 1647},
+    "hunyuan-video": {"s": 1633},
+    "hunyuan-video-2": {"s": 832},
+    "hunyuan-video-4": {"s": 418},
+    "hunyuan-video-8": {"s": 211},
 }
 
 
