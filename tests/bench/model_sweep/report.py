@@ -12,11 +12,11 @@ TOP = Path(__file__).resolve().parents[3]
 PAGE = """\
 # Models
 
-`seqsync.torch.parallelize` takes any `nn.Module`. `tests/bench/models` checks it on the models
-below and writes this page. A model is *right* if it gives the numbers of one process. Its *split*
-share is the part of its forward FLOPs that the ranks divide. Every rank repeats the rest.
-To check your own model, use [`verify`](api.md#seqsynctorchverify) and
-[`explain`](api.md#seqsynctorchexplain).
+**The models in this table were checked with `parallelize` on CPUs.** Under `SEQSYNC_SPLIT`, the
+test suite compares only about 30 of them with plain DDP.
+A model is *right* if it gives the numbers of one process. Its *split* share is the part of its
+forward FLOPs that the ranks divide. To check your own model, use
+[`verify`](api.md#seqsynctorchverify) or [`seqsync-compare`](../guide/comparing.md).
 
 | family | cases | right | at least 50% split | at least 90% split | median split | examples |
 |---|---|---|---|---|---|---|
@@ -33,10 +33,6 @@ within {tolerance:g} of their largest values. Some models magnify the rounding o
 to bfloat16 does. A case that is off by at most 1e-3 is therefore compared again with both sides in
 float64, under the same tolerance; its attention then runs in PyTorch. That applied to {repeated} of
 the right cases.
-
-The split share is the lower of two figures. One comes from `explain`. The other is an independent
-count of the matrix products and convolutions on the ranks and in one process, which leaves out
-fused attention.
 
 Measured with `tests/bench/models --part models --ranks {ranks}{padded}` on {cores} cores ({cpu}),
 with PyTorch {torch}, transformers {transformers} and diffusers {diffusers}.

@@ -194,7 +194,7 @@ def tiles_of_one_model():
     assert_tiled(copied)
 
     compare_plain(model, reference, 1, 2 * TILE)
-    assert "nothing ran in tiles: no stretch of several operators had over 8 tokens" in str(
+    assert "nothing ran in tiles: no part with several operators had over 8 tokens" in str(
         explain(model)
     )
 

@@ -184,8 +184,8 @@ class Report(_Figures):
     def _compiled_lines(self) -> list[str]:
         lines = []
         for x in self.compiled:
-            stretches = "1 stretch" if x.stretches == 1 else f"{x.stretches} stretches"
-            lines.append(f"{x.calls} x {x.function} ran compiled, in {stretches}")
+            parts = "1 part" if x.stretches == 1 else f"{x.stretches} parts"
+            lines.append(f"{x.calls} x {x.function} ran compiled, in {parts}")
             for reason, count in Counter(x.between).items():
                 lines.append(f"  not compiled: {count} x {reason}")
         return lines
@@ -196,7 +196,7 @@ class Report(_Figures):
                 return ["nothing ran in tiles: no layer was captured"]
             tokens = self.tile_tokens
             return [
-                f"nothing ran in tiles: no stretch of several operators had over {tokens} tokens"
+                f"nothing ran in tiles: no part with several operators had over {tokens} tokens"
             ]
         lines = []
         for x in self.tiled:

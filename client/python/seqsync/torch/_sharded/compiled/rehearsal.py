@@ -81,7 +81,7 @@ def rehearse(
             reason = "reads a tensor that is overwritten later"
         elif view := rehearsal.view_of_guarded():
             end = nodes.index(view)
-            reason = "gives a view that outlives the stretch"
+            reason = "gives a view that outlives the part"
         else:
             found = rehearsal.finish(Stretch(end, reason), compiler)
             if writes.overwrites(nodes[end:], found.stretch.inputs, examples):
@@ -139,7 +139,7 @@ class _Rehearsal:
     def _check(self, result: object) -> None:
         _refuse_float8(result)
         if self._recorder.has_written_input():  # of which the script may have views
-            raise NotLocal("writes to a tensor from before the stretch")
+            raise NotLocal("writes to a tensor from before the part")
         if self._stand_ins.sizes.has_fixed_symbol():
             raise NotLocal("would be compiled again for each length")
         for y in compat.tree_leaves(result):
