@@ -91,7 +91,7 @@ static void a_killed_conductor_ends_the_job_at_once(void **state)
     assert_true(sim_run(sim));
     for (uint32_t rank = 2; rank < 6; rank++) {
         expect_end(sim, rank, SEQSYNC_ERR_PEER_LOST, 100,
-                   "node node-a, which conducts, was lost: the connection ended");
+                   "node node-a, the coordinator, was lost: the connection ended");
     }
     sim_free(sim);
 }
@@ -121,7 +121,7 @@ static void case_d25_a_node_cut_off_ends_by_itself(void **state)
     assert_true(sim_run(sim));
     for (uint32_t rank = 0; rank < 6; rank++) {
         expect_end(sim, rank, SEQSYNC_ERR_PEER_LOST, SIM_SILENCE_MS + 300,
-                   rank < 4 ? "node-c, which has ranks 4,5" : "node-a, which conducts");
+                   rank < 4 ? "node-c, which has ranks 4,5" : "node-a, the coordinator");
     }
     sim_free(sim);
 }
@@ -984,7 +984,7 @@ static void an_absent_conductor_is_named(void **state)
     sim_start_rank(sim, &longest, 2);
     assert_true(sim_run(sim));
     expect_end(sim, 2, SEQSYNC_ERR_UNREACHABLE, SIM_JOIN_MS,
-               "node node-a, which conducts, cannot be reached: it has not connected yet");
+               "node node-a, the coordinator, cannot be reached: it has not connected yet");
     sim_heal(sim, 0, 1);
     sim_elapse_ms(sim, 50);
     sim_kill(sim, 0);
@@ -992,7 +992,7 @@ static void an_absent_conductor_is_named(void **state)
     sim_start_rank(sim, &longest, 2);
     sim_elapse_ms(sim, 10); /* known to be down: no waiting */
     assert_string_equal(sim_outcome(sim, "job", 2)->text,
-                        "node node-a, which conducts, cannot be reached: the connection ended");
+                        "node node-a, the coordinator, cannot be reached: the connection ended");
     sim_free(sim);
 }
 
@@ -1005,7 +1005,7 @@ static void workers_that_wait_hear_of_a_lost_conductor(void **state)
     sim_elapse_ms(sim, 100);
     sim_kill(sim, 0);
     sim_elapse_ms(sim, 20);
-    expect_end(sim, 2, SEQSYNC_ERR_PEER_LOST, 0, "node node-a, which conducts, was lost");
+    expect_end(sim, 2, SEQSYNC_ERR_PEER_LOST, 0, "node node-a, the coordinator, was lost");
     sim_free(sim);
 }
 

@@ -545,7 +545,7 @@ static void on_formed(struct engine *engine, const struct entry *entry)
             ended->job = entry->job;
             ended->generation = entry->generation;
             fail_daemon(&ended->ended, engine->config.node_names, engine->config.node,
-                        SEQSYNC_ERR_NO_MEMORY, "conduct the job", "out of memory");
+                        SEQSYNC_ERR_NO_MEMORY, "coordinate the job", "out of memory");
         }
         return;
     }

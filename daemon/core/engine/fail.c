@@ -121,7 +121,7 @@ void fail_conductor_lost(struct job_end *ret, const char *const *node_names, uin
     fail_begin(ret, SEQSYNC_ERR_PEER_LOST, -1, (int32_t)node, &text,
                "see that node's daemon and the network to it, then start the job again; "
                "[timeouts] peer-silence is the longest that a node may be silent");
-    text_add(&text, "node %s, which conducts, was lost: %s", node_names[node], how);
+    text_add(&text, "node %s, the coordinator, was lost: %s", node_names[node], how);
 }
 
 void fail_conductor_unreachable(struct job_end *ret, const char *const *node_names, uint32_t node,
@@ -131,7 +131,7 @@ void fail_conductor_unreachable(struct job_end *ret, const char *const *node_nam
 
     fail_begin(ret, SEQSYNC_ERR_UNREACHABLE, -1, (int32_t)node, &text,
                "start the daemon of that node, or see why seqctl nodes shows it down");
-    text_add(&text, "node %s, which conducts, cannot be reached: %s", node_names[node], why);
+    text_add(&text, "node %s, the coordinator, cannot be reached: %s", node_names[node], why);
 }
 
 /* ---- waits ---- */
@@ -207,7 +207,7 @@ void fail_no_answer(struct job_end *ret, const char *const *node_names, uint32_t
     fail_begin(ret, SEQSYNC_ERR_TIMEOUT, -1, (int32_t)node, &text, "");
     snprintf(ret->hint, sizeof(ret->hint),
              "see whether that node's daemon is overloaded or stopped, or %s", raise);
-    text_add(&text, "node %s, which conducts, has not answered within %g s", node_names[node],
+    text_add(&text, "node %s, the coordinator, has not answered within %g s", node_names[node],
              seconds(timeout_ns));
 }
 

@@ -543,7 +543,7 @@ void engine_job_peer_lost(struct engine *engine, struct engine_job *job, uint32_
         if (node == engine->conductor) {
             outbox_trace_job(
                 &engine->out, TRACE_INFO, job->name, -1,
-                "job %s runs on other nodes: how is not known until the conductor is back",
+                "job %s runs on other nodes: its state is unknown until the coordinator is back",
                 job->name);
         }
         return;
