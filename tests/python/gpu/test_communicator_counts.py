@@ -1,4 +1,4 @@
-"""Counts seqsync's communicators, as docs/reference/device-transport.md lists them."""
+"""Counts seqsync's communicators, as docs/development/architecture.md lists them."""
 
 import mock_gpu
 import pytest
