@@ -7,14 +7,15 @@ import pytest
 import torch
 import torch.nn.functional as F
 from _models.test_explain import counts_activations
-from gpu.support import warned
-from gpu.test_turns_in_call import join
+from gpu.support import fully_shard, warned
+from gpu.test_turns_in_call import WITHOUT_VALUES, join
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 from turns.support import set_variable
 
 import seqsync.torch
+from _split.support import Net
 
 pytestmark = [pytest.mark.slow, pytest.mark.thorough, counts_activations]
 
@@ -138,3 +139,22 @@ def with_two_heads(folder):
 
 def test_the_loss_of_another_call_is_not_blamed(gpus, tmp_path):
     gpus(with_two_heads, tmp_path, env=mock_gpu.settings(without_values=1, longest_index=TOKENS))
+
+
+def check_large_root(folder):
+    join(folder)
+    set_variable(2)
+    with torch.device("meta"):
+        model = Net()
+        model.table = nn.Embedding(1 << 16, 4096).requires_grad_(False)
+    for module in *model.blocks, model:
+        fully_shard(module)
+    model.to_empty(device="cuda")
+    with warned() as texts:
+        for _ in range(2):
+            model(torch.zeros(1, 1024, 16, device="cuda")).sum().backward()
+    assert not any("saves little" in text for text in texts), texts
+
+
+def test_the_buffer_of_gathered_weights_is_not_blamed(gpus, tmp_path):
+    gpus(check_large_root, tmp_path, env=WITHOUT_VALUES)

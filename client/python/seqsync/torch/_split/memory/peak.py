@@ -84,7 +84,8 @@ class PeakCheck:
         weights = WeightBytes.at_most(module, kept - (footprint.saved + footprint.other).kept)
         self._gradients += max(weights.in_layer, weights.at_end)
         self._margin = self._limits.margin_of_count(footprint, self._sizes, call.group.size)
-        self._margin += weights.gathered
+        if weights.gathered:  # The outermost weights also pass through a buffer of their size.
+            self._margin += weights.gathered + weights.lasting
         self._before += weights.lasting
         self._compare(None)
 
