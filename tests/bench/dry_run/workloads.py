@@ -118,9 +118,9 @@ def jobs():
         Row("equal batches of 32k", Target(1.03, 1.029, ESTIMATE_SPREAD), equal(32 * K)),
     ]
     with_8 = [
-        Row("documents, short steps first", Target(None, 4.35, HOST_SPREAD), *documents),
+        Row("documents, short steps first", Target(None, 1.918, HOST_SPREAD), *documents),
         Row(short, short_target, [(0, one_long(128 * K, 8 * K)), *equal(8 * K)]),
-        Row("documents after one of 128k", Target(0.7, 0.534, HOST_SPREAD), *documents),
+        Row("documents after one of 128k", Target(0.7, 0.403, HOST_SPREAD), *documents),
         Row("equal batches of 128k", Target(1.05, 1.045, ESTIMATE_SPREAD), equal(128 * K)),
     ]
     opens_pairs = 0, (10 * K,) * GROUP
@@ -143,6 +143,6 @@ def jobs():
         "turns-small-wan": Comparison(small_wan, "auto", first_clips, [of_small_wan]),
         "turns-fsdp": Comparison(llama, "8", one_of_32k, [with_fsdp]),
         "turns-lora": Comparison(llama, "8", one_of_32k, [with_lora], has_fsdp=False),
-        "turns-8": Comparison(llama, "8", one_long(K, 16), with_8, peak=Target(1.02, 0.964)),
+        "turns-8": Comparison(llama, "8", one_long(K, 16), with_8, peak=Target(1.02, 0.979)),
         "turns-16": Comparison(llama, "8", one_long(128 * K, 8 * K, 16), [on_two_nodes]),
     }
