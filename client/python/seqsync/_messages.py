@@ -62,7 +62,6 @@ RULES = {
     r" \(default: \[timeouts\] \w+, limit: job-max\)|, (step|join)_timeout_ms": "",
     r"the session's timeout_ms": TIMEOUT_SETTING,
     r"; a worker that is done calls .*|; call seqsync_session_reopen\(\)": "",
-    r"which conducts": "the coordinator",  # from a daemon of 0.7 or earlier
     # Limits.
     r"batch\.sequence_count is (\d+), .+ to (\d+)": (
         r"the batch has \1 sequences, but may have at most \2" + _SMALLER

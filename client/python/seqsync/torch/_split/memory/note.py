@@ -177,16 +177,17 @@ def _split_call(error: BaseException, model: WatchedModel, batch: str) -> Situat
 
 def remedy_for_turn(model: WatchedModel) -> str:
     """Returns the first step of docs/guide/long-sequences.md that the run has not taken."""
+    more = "raise SEQSYNC_SPLIT"
+    if model.run.is_auto:
+        more = f"split over more ranks, as with SEQSYNC_SPLIT=auto:{2 * model.run.size()}"
+    first = more[0].upper() + more[1:]
     if not (model.adapter and torch.is_grad_enabled()):
-        return "Raise SEQSYNC_SPLIT, put fewer samples into a batch, or enable a VAE's tiling."
+        return f"{first}, put fewer samples into a batch, or enable a VAE's tiling."
     runtime = model.runtime
     if runtime not in checkpoints.runtimes:
-        return "Checkpoint the model's layers if you do not yet, or raise SEQSYNC_SPLIT."
+        return f"Checkpoint the model's layers if you do not yet, or {more}."
     tiles = "" if runtime.tile_tokens else " and set SEQSYNC_TILE_TOKENS=4096"
-    return (
-        f"Raise SEQSYNC_SPLIT, or move the checkpoints to CPU memory{tiles} "
-        "(docs/guide/long-sequences.md)."
-    )
+    return f"{first}, or move the checkpoints to CPU memory{tiles} (docs/guide/long-sequences.md)."
 
 
 def _text(error: BaseException, situation: Situation) -> str:
