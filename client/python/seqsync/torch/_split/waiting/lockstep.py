@@ -43,7 +43,7 @@ class Lockstep:
     @contextlib.contextmanager
     def checking(self, module: nn.Module, group: Group) -> Iterator[None]:
         """Surrounds a forward pass of `module`."""
-        hook = torch.compiler.disable(lambda *_: self.check(group))  # type: ignore[no-untyped-call]
+        hook = torch.compiler.disable(lambda *_: self.check(group))
         with contextlib.ExitStack() as stack:
             for layer in _gathering_modules(module):
                 stack.enter_context(layer.register_forward_pre_hook(hook, prepend=True))
