@@ -10,8 +10,6 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from seqsync.torch._transport.memory import upcast
-
 _LAST_PLACES = 4  # by which any element may differ, in units of its precision
 _MANY = 16  # distinct values; fewer are timesteps or masks, and show no pattern
 # The mean error over the spread of the values. Two orders of summation give 0.011 after 30 layers
@@ -25,7 +23,7 @@ _DETAIL_ERROR = 0.5  # over the differences between neighbours; independent samp
 
 def is_rounding(first: Tensor, other: Tensor) -> bool:
     """Compares two real floating-point tensors of one shape and dtype."""
-    first, other = upcast(first), upcast(other)
+    first, other = _widened(first), _widened(other)
     values, errors = _differing(first, other)
     if len(values) == 0:  # at most the signs of zeros differ
         return True
@@ -39,11 +37,15 @@ def is_rounding(first: Tensor, other: Tensor) -> bool:
 
 def is_negligible(first: Tensor, other: Tensor) -> bool:
     """Whether the tensors differ by no more than their own precision, or than layers in float32."""
-    first, other = upcast(first), upcast(other)
+    first, other = _widened(first), _widened(other)
     values, errors = _differing(first, other)
     if len(values) == 0 or errors.abs().mean() <= _FLOAT32_ERROR * _spread(values):
         return True
     return _is_in_last_places(first, other)
+
+
+def _widened(x: Tensor) -> Tensor:
+    return x if x.dtype == torch.float64 else x.float()
 
 
 def _differing(first: Tensor, other: Tensor) -> tuple[Tensor, Tensor]:
