@@ -23,7 +23,8 @@ from torch import Tensor, nn
 from seqsync.errors import has_warned, warn
 from seqsync.torch._internals import dynamo, private_names
 from seqsync.torch._models.module_tree import is_stack
-from seqsync.torch._sharded.call import SplitCall, is_bypassed
+from seqsync.torch._models.report import how_to_explain
+from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.operators import tensors_in
 from seqsync.torch._sharded.tensor import is_split
@@ -194,12 +195,10 @@ def _warn_if_partly_tiled(
     else:
         return
     if _is_under_zero_3(layer):
-        cause = "ZeRO-3's hooks; call parallelize before deepspeed.initialize"
-    _warn_once(
-        layer,
-        f"{type(layer).__name__} {effect}, because of {cause}; seqsync.torch.explain(model) lists "
-        "the operators that cannot run in tiles",
-    )
+        cause = "ZeRO-3's hooks"
+        if not running.turn:
+            cause += "; call parallelize before deepspeed.initialize"
+    _warn_once(layer, f"{type(layer).__name__} {effect}, because of {cause}; {how_to_explain()}")
 
 
 def _likely_cause(call: SplitCall, name: str) -> str:
