@@ -29,7 +29,7 @@ from versions import has, needs
 import seqsync.torch
 from _split.loops import llama
 from _split.short import threshold
-from _split.support import PROBES, WIDTH, Net, compare, count, error, expecting, run
+from _split.support import PROBES, WIDTH, Job, Net, compare, count, error, expecting, run
 from _split.test_drawn import seeds_from
 from seqsync.torch._internals import compat
 from seqsync.torch._split.model.failures import Failures
@@ -736,6 +736,40 @@ def model_that_writes(job):
 
 def test_a_model_prints_logs_and_writes_once(launch):
     launch(compare_all_lengths, [("DDP", model_that_writes)])
+
+
+class MemoryBank(Net):
+    def __init__(self):
+        super().__init__()
+        self.bank = queue.Queue(2)
+
+    def forward(self, x):
+        y = super().forward(x)
+        oldest = self.bank.get_nowait() if self.bank.full() else 0
+        self.bank.put(y.detach().mean((0, 1)))
+        return y + oldest
+
+
+def model_with_a_queue(job):
+    model = job.wrap(MemoryBank)
+    job.train(model, lambda x, _: error(model(x), x), steps=5)
+    job.log += [x.sum().item() for x in job.nets[0].bank.queue]
+
+
+@thorough
+def test_a_model_keeps_features_in_a_queue(launch):
+    launch(compare_all_lengths, [("DDP", model_with_a_queue)])
+
+
+def queue_with_sharded_weights():
+    set_variable(2)
+    with pytest.raises(seqsync.Error, match=r"test_offers.py:\d+ changes a queue.*deque"):
+        model_with_a_queue(Job("FSDP2"))
+
+
+@thorough
+def test_a_queue_is_refused_if_its_call_cannot_begin_again(launch):
+    launch(queue_with_sharded_weights)
 
 
 @expecting(whole=True, warning="the hook on first.weight would see partial gradients")

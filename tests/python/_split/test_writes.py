@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import weakref
 from unittest import mock
 
 import pytest
@@ -13,7 +14,7 @@ from turns.support import set_variable
 
 import seqsync
 from _split.short import threshold
-from _split.support import WIDTH, Job, compare
+from _split.support import WIDTH, Job, compare, expecting
 from _split.test_large_outputs import assert_lazy, note, with_small_limits
 from seqsync.torch._split.outputs.route import OutputRoute
 
@@ -264,6 +265,42 @@ def test_logits_that_share_memory(launch):
 @pytest.mark.parametrize("is_large", [False, True])
 def test_backward_hooks(launch, is_large):
     launch(*[with_small_limits][:is_large], *on_ddp(Hooks(), Hooks("replay"), hook_in_a_derivative))
+
+
+class Recording(Net):
+    def forward(self, batch):
+        h = self.blocks[0](batch["x"]).tanh()
+        if "norms" in batch:
+            h.register_hook(lambda grad: batch["norms"].append(grad.norm().item()))
+            h.register_hook(lambda grad: batch.update(grad=grad))
+        return self.blocks[1](h)
+
+
+@expecting(whole=True)
+def hooks_that_fill_an_argument(job):
+    model = job.wrap(Recording)
+    norms = []
+    for lengths, is_replayed in itertools.product([(60, 50), (60, 8)], [False, True]):
+        batch = {"x": job.batch(lengths[job.rank]), "norms": norms}
+        with threshold("30"):
+            loss = job.gathered(model(batch).square().mean(), is_replayed)
+            job.backward(loss, model)
+        job.step(model)
+        note(job, batch["grad"])
+    job.log += norms
+
+    batch = {"x": job.batch((60, 8)[job.rank])}
+    x = weakref.ref(batch["x"])
+    with threshold("30"):
+        loss = model(batch).square().mean()
+        job.backward(loss, model)
+    del batch
+    assert x() is None, "without a hook, the loss does not keep its batch alive"
+
+
+@thorough
+def test_backward_hooks_fill_an_argument(launch):
+    launch(*on_ddp(hooks_that_fill_an_argument))
 
 
 def write_before_a_hook():

@@ -95,6 +95,7 @@ class Reach:
         self.data: dict[Place, Any] = {}  # the other values that can be sent, likewise
         self.unsent: dict[str, Tensor] = {}  # the tensors that are too large to send, by path
         self.outlet: str | None = None  # describes a file or a queue, whose writes would last
+        self.queues: set[int] = set()  # the ids of those that no other thread uses
         self.unvisited: str | None = None  # the path at which the search has met its limit
         self.modules: list[nn.Module] = []
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
@@ -285,6 +286,10 @@ class Reach:
         self._seen.add(id(x))
         if depth <= _OUTLET_DEPTH_MAX:
             self.outlet = self.outlet or _describe_outlet(path, x)
+        if issubclass(kind, queue.Queue):
+            name = path.rpartition(".")[2]
+            if self._of_threads.isdisjoint([name, id(x)]):
+                self.queues.add(id(x))
         if objects.is_function(x):
             self._add_function(path, x)
         elif issubclass(kind, contents.GENERATORS):

@@ -65,6 +65,7 @@ class Graph(NamedTuple):
     state: View
     taps: dict[int, GradientTap]  # of the results on which others depend, by their position
     watched: TurnTensors
+    containers: dict[str, Any]  # among the arguments, by path, if a hook may fill them
 
 
 class ForwardResult(NamedTuple):
@@ -152,6 +153,8 @@ class Passes:
             stack.enter_context(writes.muted())
         if is_forward and self._state.rewind:
             stack.enter_context(writes.stopping_at_files(not self._request.is_unknown))
+        if is_forward and self._request.queues:
+            stack.enter_context(writes.stopping_at_queues(self._request.queues))
         self._request.has_run |= self.is_own
 
     def _restore_model_of_call(self, stack: contextlib.ExitStack, phase: Phase) -> None:
@@ -261,7 +264,8 @@ class Passes:
         inputs = {k: own_device.restored(x, device) for k, x in arguments.unpack().items()}
         random_states, lent = state.unpack()
         view, copies = request.state.view_of(lent, self.is_own, device)
-        watch = _Copies(copies | containers_in(inputs), arguments.tensors)
+        containers = containers_in(inputs)
+        watch = _Copies(copies | containers, arguments.tensors)
         borrowed = BorrowedTensors(state.tensors)
         if borrowed and self._may_read_alone():
             borrowed.receive_all()
@@ -290,7 +294,10 @@ class Passes:
             changed |= watched.hidden_writes() | self._on_owner(by_hooks)
 
         self._end_log(log, results)
-        self._keep_graph(results, leaves, end, watched)
+        # A whole pass does not log its hooks.
+        may_have_hooks = log.has_tensor_hooks or (request.has_gradients and not self.is_split)
+        request.may_fill_arguments |= may_have_hooks and self.is_own
+        self._keep_graph(results, leaves, end, watched, containers if may_have_hooks else {})
         kept = request.state.to_keep(end)
         passed_on = borrowed.passed_on(results.tensors)
         tensors = self._hand_over(results)
@@ -319,12 +326,17 @@ class Passes:
         self._unchecked = Operands(log, request.stream_device, self._model.arithmetic)
 
     def _keep_graph(
-        self, results: Results, leaves: list[Tensor], state: View, watched: TurnTensors
+        self,
+        results: Results,
+        leaves: list[Tensor],
+        state: View,
+        watched: TurnTensors,
+        containers: dict[str, Any],
     ) -> None:
         tensors, routes = results.differentiable()
         outputs = Outputs(tensors, [i for i, route in enumerate(routes) if route])
         taps, results.taps = results.taps, {}
-        self._graph = Graph(leaves, outputs, routes, state, taps, watched)
+        self._graph = Graph(leaves, outputs, routes, state, taps, watched, containers)
         if self.is_own and self._first is None:
             self._unlink_unused(leaves)
 
@@ -490,6 +502,7 @@ class Passes:
 
         # The owner's backward pass changes its buffers and attributes as in the plain run.
         installed = request.state.installed(graph.state, with_opaque=not self.is_own)
+        arguments = _Copies(graph.containers, ())
         with self._in_backward(dtype), self._keeping_gradients():
             with installed as (_, edits), self._dividing(graph.leaves):
                 streams.set_states(device, random_states)
@@ -499,10 +512,14 @@ class Passes:
                 ):
                     self._run_backward(loss, graph.leaves, only, is_last)
                 random_states = streams.get_states(device)
+            filled = arguments.edits()
+            edits |= filled
             results, tensors = self._send(None, edits)  # a checkpoint has assigned attributes again
             changed = self._on_owner(changed)
         if self.is_own:
             self.apply(results.unpack(tensors)[1])
+            if not filled:  # A script that keeps its losses must not keep their batches.
+                request.argument_containers = {}
         self.check()
         sums = self._sum_of_gradients(graph.leaves)
         return sums, random_states, graph.watched.hidden_writes() | changed

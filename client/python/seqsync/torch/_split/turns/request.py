@@ -127,6 +127,7 @@ class Request:
         self.limits: Limits | None = None  # which learn the tokens of its turns
         self.has_compared_weights = False  # in a turn; `state.weights` notices later changes
         self.has_run = False  # this rank's own forward pass has begun once
+        self.may_fill_arguments = False  # with a hook, in this rank's own backward pass
         self.runs_whole = False  # on this rank, beside the turns of others
         self.inner_outputs = InnerOutputs()  # once the script has them
         self.position = 0  # see `Limits`
@@ -139,6 +140,7 @@ class Request:
         self._kept = kept_on_rank(arguments)
         reach = self._search([*self._kept, *weight_hooks])
         self.modules = reach.modules
+        self.queues = reach.queues
         parameters = tree.tensors_in(tree.parameter_tables(reach.modules))
         self._trainable = [(p, p.requires_grad) for p in parameters if p.is_leaf]
         # Beside a backbone, the model may have an average of it, which the script updates.
@@ -272,7 +274,8 @@ class Request:
         """Lets go of the script's arguments, once the call has returned."""
         self.state_tensors = []
         self.argument_tensors = []
-        self.argument_containers = {}
+        if not self.may_fill_arguments:
+            self.argument_containers = {}
 
     @contextlib.contextmanager
     def trainable_as_at_call(self) -> Iterator[None]:
