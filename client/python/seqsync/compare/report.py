@@ -147,7 +147,7 @@ def _is_hidden_by_clipping(plain: StepOfRun, split: StepOfRun) -> bool:
 
 def _samples_text(plain: StepOfRun, split: StepOfRun) -> str:
     if not plain.batches and not split.batches:
-        return "no DataLoader seen"
+        return "not compared"
     batches = "1 batch" if plain.batches == 1 else f"{plain.batches} batches"
     if plain.batches != split.batches:
         return f"{batches} (split: {split.batches})"

@@ -238,7 +238,7 @@ def describe_link(speeds: Speeds, is_given: bool) -> str:
     """Returns the line that says for which link speed a call was planned."""
     if not speeds.bandwidth:
         return "planned for the daemons' default link speed (measured at 2.5 Gbit/s or more)"
-    source = "from" if is_given else "measured; to set it, pass"
+    source = "from" if is_given else "measured; parallelize can set it with"
     return (
         f"planned for {speeds.bandwidth * 8 / 1e6:,g} Mbit/s between nodes "
         f"({source} Speeds(bandwidth={speeds.bandwidth:g}))"

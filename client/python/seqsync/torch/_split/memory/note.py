@@ -179,7 +179,8 @@ def remedy_for_turn(model: WatchedModel) -> str:
     """Returns the first step of docs/guide/long-sequences.md that the run has not taken."""
     more = "raise SEQSYNC_SPLIT"
     if model.run.is_auto:
-        more = f"split over more ranks, as with SEQSYNC_SPLIT=auto:{2 * model.run.size()}"
+        size = 2 * model.run.size()
+        more = f"split over more ranks, as with SEQSYNC_SPLIT=auto:{size} on {size} or more ranks"
     first = more[0].upper() + more[1:]
     if not (model.adapter and torch.is_grad_enabled()):
         return f"{first}, put fewer samples into a batch, or enable a VAE's tiling."
