@@ -353,6 +353,30 @@ def one_batch_is_too_long(job):
         validate(job, model)
 
 
+@expecting(whole=True)
+def late_for_a_call_that_does_not_fit(job):
+    """The validation is predicted to fit. Rank 1 comes once rank 0 has run out of memory in it."""
+    has_variable = bool(os.environ.get("SEQSYNC_SPLIT"))
+
+    def run_out(module, args, y):
+        if has_variable and type(y) is torch.Tensor:
+            compat.store_for("test").set("ran out", "")
+            raise torch.cuda.OutOfMemoryError("out of memory")
+
+    model = job.wrap()
+    job.backward(model(job.batch(1100)).square().mean(), model)
+    job.step(model)
+    job.nets[0].blocks[1].register_forward_hook(run_out)
+    if has_variable and job.rank == 1:
+        compat.store_for("test").wait(["ran out"])
+    validate(job, job.nets[0], tokens=1100)
+
+
+@thorough
+def test_a_late_rank_serves_a_call_that_was_predicted_to_fit(launch):
+    launch(compare, 2, [("DDP", late_for_a_call_that_does_not_fit)])
+
+
 @expecting(whole=True, warning="its turn has failed")
 def failure_leaves_nothing_behind(job):
     class Caching(Net):

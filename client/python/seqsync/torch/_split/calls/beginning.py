@@ -55,6 +55,7 @@ class _Summary(NamedTuple):
     may_fail: int
     least_ranks: int
     has_result: int
+    was_too_large: int
     cost: Cost
 
     @classmethod
@@ -186,6 +187,7 @@ def _agree(
         fit.may_fail,
         _least_ranks(state, model, fit),
         state.has_result,
+        state.was_too_large,
         *cost,
     )
     signals.postpone()  # all ranks of the meeting are here at the same time
@@ -354,7 +356,8 @@ def _ranks_of_calls(
 ) -> list[int]:
     """Asks the daemon on how many ranks each call is to run."""
     largest = model.runtime.group.size
-    if any(x.has_result for x in summaries):
+    # After one call has run out of memory, the predictions for the others are not trusted.
+    if any(x.has_result or x.was_too_large for x in summaries):
         return [0 if x.has_result else largest for x in summaries]
     costs = [x.cost for x in summaries]
     fits_whole = [bool(x.fits_whole) for x in summaries]

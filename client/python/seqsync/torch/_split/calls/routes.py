@@ -237,24 +237,25 @@ class _Route:
         model = self._model
         holding.release("another call")
         needs_turns = self._step is not None or self._has_gradients or not self._surely_fits()
+        line = source_line()
         # No rank can gather weights alone, so calls at different lines are then the same call.
-        place = "" if self._step or model.gathers else source_line()
+        place = "" if self._step or model.gathers else line
         if self._step:
             seconds = max(compat.group_timeouts(), default=offers.LONG_WAIT_SECONDS)
             result = model.meetings.offer(self._offered, needs_turns, seconds)
         else:
             seconds = offers.LONG_WAIT_SECONDS if self._seems_to_train() else offers.WAIT_SECONDS
-            result = model.meetings.offer(self._offered, needs_turns, seconds, source_line(), place)
+            result = model.meetings.offer(self._offered, needs_turns, seconds, line, place)
         if result.needs_turns:
             return (yield from self._run_accepted())
         self._whole = note.short_call(self._name, model)
         if result.why_alone:
-            line = source_line()
             reason = f"other ranks do not make the call at {line}: {result.why_alone}"
             self._warn_if_long(reason)
             self._whole = note.whole_call(self._name, reason, "Make this call on all ranks.")
-        if result.may_be_late and needs_turns and model.failures.can_restart():
-            return (yield from self._run_whole_if_it_fits(place=place))
+        if result.may_be_late and model.failures.can_restart():
+            if needs_turns or tokens.are_many(self._inputs):
+                return (yield from self._run_whole_if_it_fits(place=place))
         return (yield from self._run_whole())
 
     def _seems_to_train(self) -> bool:

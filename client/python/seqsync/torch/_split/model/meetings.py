@@ -19,7 +19,7 @@ from seqsync.torch._split.waiting import offers
 
 T = TypeVar("T")
 
-_MEETING_VALUES = 16  # all meetings have as many, so that ranks at different ones can tell
+_MEETING_VALUES = 17  # all meetings have as many, so that ranks at different ones can tell
 _ABSENCES = "TIMEOUT", "WORKER_LOST", "INVALID"
 
 
@@ -132,6 +132,7 @@ class Meetings:
 
     def _exchange(self, reason: Meeting, number: int, values: tuple[int, ...]) -> list[list[int]]:
         runtime = self._model.runtime
+        assert len(values) <= _MEETING_VALUES
         padded = *values, *[0] * (_MEETING_VALUES - len(values))
 
         def exchange() -> list[list[int]]:
