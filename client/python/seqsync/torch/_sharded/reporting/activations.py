@@ -44,7 +44,7 @@ _GATED_MLP = 1, 1, -1, 1, 1, -3  # the inner tensors that it creates and frees
 
 WHOLE = Cause(
     "whole inputs and code that runs on plain tensors",
-    "inputs and masks stay whole, so mask only the keys, or build one mask for all layers; "
+    "inputs and masks stay whole, so build a large mask only once for all layers; "
     "for other code, run all layers inside one call of the model's forward method",
 )
 
