@@ -78,11 +78,6 @@ file_writes = Patch(
     "Stops a pass before it writes a file. An audit hook could never be removed, and would slow "
     "down every `id()` of the process.",
 )
-queues = Patch(
-    _TURNS,
-    "queue:Queue.put queue:Queue.get",
-    "Stops a pass before it changes a queue. It is only for a model that has one.",
-)
 
 
 @installs(_TURNS, "sys:stdout")

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 from turns.support import launch as launch
 from turns.support import set_variable
 
@@ -298,9 +299,62 @@ def hooks_that_fill_an_argument(job):
     assert x() is None, "without a hook, the loss does not keep its batch alive"
 
 
+class TwoHeads(Net):
+    """Has hooks that only the gradient of its second output reaches."""
+
+    def __init__(self):
+        super().__init__()
+        self.grads = []
+
+    def forward(self, x, norms):
+        h = self.blocks[1](self.blocks[0](x))
+        second = h.tanh()
+        second.register_hook(lambda grad: norms.append(grad.norm().item()))
+        second.register_hook(self.grads.append)
+        return h.square().mean(), second.square().mean()
+
+
+def hooks_in_several_backward_passes(job):
+    model = job.wrap(TwoHeads)
+    norms = []
+    first, second = model(job.batch(), norms)
+    first.backward(retain_graph=True)
+    second.backward()
+    model.zero_grad()  # DDP does not average a second backward pass
+    x = job.batch().requires_grad_()
+    first, second = model(x, norms)
+    torch.autograd.grad(second, x, retain_graph=True)
+    first.backward()
+    job.step(model)
+    assert len(norms) == len(job.nets[0].grads) == 2
+    job.log += norms
+    for grad in job.nets[0].grads:
+        note(job, grad)
+
+
+class WithAuxiliaryLoss(Net):
+    def layer(self, x):
+        h = self.blocks[0](x).tanh()
+        self.auxiliary = h.square().mean()
+        return self.blocks[1](h)
+
+    def forward(self, x):
+        return checkpoint(self.layer, x, use_reentrant=False)
+
+
+def derivative_through_a_checkpoint(job):
+    model = job.wrap(WithAuxiliaryLoss)
+    x = job.batch().requires_grad_()
+    loss = model(x).square().mean()
+    note(job, *torch.autograd.grad(loss, x, retain_graph=True))
+    (loss + job.nets[0].auxiliary).backward()
+    job.step(model)
+
+
 @thorough
 def test_backward_hooks_fill_an_argument(launch):
-    launch(*on_ddp(hooks_that_fill_an_argument))
+    loops = hooks_that_fill_an_argument, hooks_in_several_backward_passes
+    launch(*on_ddp(*loops, derivative_through_a_checkpoint))
 
 
 def write_before_a_hook():

@@ -71,6 +71,7 @@ _HOOK_TABLES = sorted(
 )
 _DATA = Tensor, np.ndarray, *CONTAINERS
 _NAMESPACES = argparse.Namespace, types.SimpleNamespace, threading.local
+_QUEUES = queue.Queue, queue.SimpleQueue
 _MACHINES = concurrent.futures.Executor, threading.Thread, torch.Stream, torch.cuda.Stream
 
 
@@ -95,7 +96,7 @@ class Reach:
         self.data: dict[Place, Any] = {}  # the other values that can be sent, likewise
         self.unsent: dict[str, Tensor] = {}  # the tensors that are too large to send, by path
         self.outlet: str | None = None  # describes a file or a queue, whose writes would last
-        self.queues: set[int] = set()  # the ids of those that no other thread uses
+        self.has_queue = False  # whose items are not saved, since any thread may change them
         self.unvisited: str | None = None  # the path at which the search has met its limit
         self.modules: list[nn.Module] = []
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
@@ -286,10 +287,7 @@ class Reach:
         self._seen.add(id(x))
         if depth <= _OUTLET_DEPTH_MAX:
             self.outlet = self.outlet or _describe_outlet(path, x)
-        if issubclass(kind, queue.Queue):
-            name = path.rpartition(".")[2]
-            if self._of_threads.isdisjoint([name, id(x)]):
-                self.queues.add(id(x))
+            self.has_queue |= issubclass(kind, _QUEUES)
         if objects.is_function(x):
             self._add_function(path, x)
         elif issubclass(kind, contents.GENERATORS):
@@ -506,8 +504,7 @@ def _describe_outlet(path: str, x: Any) -> str | None:
         return None  # a call that prints takes turns too
     kind = type(x)
     is_file = issubclass(kind, io.IOBase) and not x.closed and x.writable()
-    is_queue = issubclass(kind, queue.Queue | queue.SimpleQueue)
-    if is_file or is_queue or "tensorboard" in str(kind.__module__):
+    if is_file or issubclass(kind, _QUEUES) or "tensorboard" in str(kind.__module__):
         return f"{kind.__name__} ({path.lstrip('.')})"
     return None
 

@@ -22,6 +22,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.gpu.cudnn_plans import Choices
 from seqsync.torch._core.runtime import History
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.batch_loop.adapter import naming_owner
@@ -153,8 +154,6 @@ class Passes:
             stack.enter_context(writes.muted())
         if is_forward and self._state.rewind:
             stack.enter_context(writes.stopping_at_files(not self._request.is_unknown))
-        if is_forward and self._request.queues:
-            stack.enter_context(writes.stopping_at_queues(self._request.queues))
         self._request.has_run |= self.is_own
 
     def _restore_model_of_call(self, stack: contextlib.ExitStack, phase: Phase) -> None:
@@ -288,9 +287,14 @@ class Passes:
         del value
         watched = results.watched
         changed: Writes = {}
-        for derivative in derivatives:
-            with request.state.installed(end), watched.watching(self.is_own) as by_hooks:
-                results = self._differentiate(results, leaves, derivative.unpack())
+        for part in derivatives:
+            watch = _Copies(containers, ())
+            installed = request.state.installed(end)
+            with installed as (_, edits), watched.watching(self.is_own) as by_hooks:
+                derivative = part.unpack()
+                found = self._differentiate(results, leaves, derivative)
+            edits = _edits_for_script(edits | watch.edits(), derivative)
+            results = Results(self._group, found, edits, owner=self.owner)
             changed |= watched.hidden_writes() | self._on_owner(by_hooks)
 
         self._end_log(log, results)
@@ -382,7 +386,7 @@ class Passes:
 
     def _differentiate(
         self, results: Results, leaves: list[Tensor], derivative: Derivative
-    ) -> Results:
+    ) -> Grads:
         """Returns the gradients that the script has asked for with `torch.autograd.grad`."""
         used = [
             (x, route.take(grad) * self._group.size if route else grad)
@@ -399,8 +403,7 @@ class Passes:
                 create_graph=derivative.create_graph,
                 allow_unused=True,
             )
-        means = [None if x is None else self._group.mean(x) for x in found]
-        return Results(self._group, means, {})
+        return [None if x is None else self._group.mean(x) for x in found]
 
     def _unlink_unused(self, leaves: list[Tensor]) -> None:
         """Keeps the attributes that the pass has not used out of the script's graph.
@@ -512,14 +515,11 @@ class Passes:
                 ):
                     self._run_backward(loss, graph.leaves, only, is_last)
                 random_states = streams.get_states(device)
-            filled = arguments.edits()
-            edits |= filled
+            edits |= arguments.edits()
             results, tensors = self._send(None, edits)  # a checkpoint has assigned attributes again
             changed = self._on_owner(changed)
         if self.is_own:
             self.apply(results.unpack(tensors)[1])
-            if not filled:  # A script that keeps its losses must not keep their batches.
-                request.argument_containers = {}
         self.check()
         sums = self._sum_of_gradients(graph.leaves)
         return sums, random_states, graph.watched.hidden_writes() | changed
@@ -668,6 +668,21 @@ class _Copies:
 
     def written(self) -> list[int]:
         return [i for i, x in enumerate(self._tensors) if compat.write_count(x) != self._writes[i]]
+
+
+def _edits_for_script(edits: Edits, derivative: Derivative) -> Edits:
+    """Selects what the script gets of the changes during a derivative.
+
+    The graph of a tensor that a checkpoint has recomputed is gone. With `create_graph`, the hooks
+    run again in the derivative's own backward pass, which then makes their changes.
+    """
+    if derivative.create_graph:
+        return {}
+    return {
+        path: edit
+        for path, edit in edits.items()
+        if not any(x.requires_grad for x in tensors_of(contents.values_of(edit)).values())
+    }
 
 
 def _counting_writes() -> contextlib.AbstractContextManager[object]:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import threading
 import weakref
 from collections.abc import Iterator
@@ -307,7 +308,8 @@ class CallInTurns:
         originals = {i: request.state_tensors[j] for i, j in outcome.passed_on.items()}
         given = [originals.get(i, x) for i, x in enumerate(tensors)]
         if request.is_derivative:
-            value, *_ = outcome.results.unpack(given)
+            value, edits, _ = outcome.results.unpack(given)
+            self._own_turn.apply(edits)
             self._script_tensors.repeat(outcome.backward_writes, self._line)
         else:
             streams.set_states(request.stream_device, request.advanced(outcome.streams))
@@ -497,6 +499,8 @@ class CallInTurns:
             self.model.replays.end_step()
             self.model.short_calls.note_peak(self._request.stream_device)
         self._due = self._turns[::-1]  # for `retain_graph`
+        if not wish.retains_graph:  # A loss that the script keeps must not keep its batch alive.
+            self._request.argument_containers = {}
         input_grads, self._input_grads = self._input_grads, []
         return input_grads
 
@@ -577,11 +581,22 @@ class CallInTurns:
         del outcome  # whose tensors may have shards
         turn.free_shards()
         heap.trim(self._request.device)
-        if self._unstarted and not self.model.has_repeated:
+        if self._unstarted and (not self.model.has_repeated or self._must_check_queue(turn)):
             self._repeat_once(turn)
 
+    def _must_check_queue(self, turn: Passes) -> bool:
+        """Returns whether to repeat a turn of a model with a queue, in its calls 1, 4, 9 and so on.
+
+        A bank of features may affect the results only once it is full.
+        """
+        has_groups = self.model.has_several_groups or self.is_in_smaller_group
+        if has_groups and self.model.communicates:  # another group may have no queue
+            return False
+        is_square = math.isqrt(self._number) ** 2 == self._number
+        return self._request.has_queue and is_square and turn is self._turns[0]
+
     def _repeat_once(self, turn: Passes) -> None:
-        """Repeats one forward pass at the start of a run, as a check.
+        """Repeats one forward pass, as a check.
 
         Only a repeat shows that a call changes state which reach.py has not found.
         """

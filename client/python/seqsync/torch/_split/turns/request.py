@@ -140,7 +140,6 @@ class Request:
         self._kept = kept_on_rank(arguments)
         reach = self._search([*self._kept, *weight_hooks])
         self.modules = reach.modules
-        self.queues = reach.queues
         parameters = tree.tensors_in(tree.parameter_tables(reach.modules))
         self._trainable = [(p, p.requires_grad) for p in parameters if p.is_leaf]
         # Beside a backbone, the model may have an average of it, which the script updates.
@@ -182,8 +181,10 @@ class Request:
         # Each chooses a costlier route to the same results. A use that they miss raises an error.
         hints = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
         # Any refusal must follow this exchange: only then can all ranks begin the call again.
-        by_rank = group.numbers(zlib.crc32(repr(reach.shapes).encode()), bool(reach.shared), *hints)
-        shapes, *all_hints = zip(*by_rank, strict=True)
+        digest = zlib.crc32(repr(reach.shapes).encode())
+        by_rank = group.numbers(digest, reach.has_queue, bool(reach.shared), *hints)
+        shapes, have_queues, *all_hints = zip(*by_rank, strict=True)
+        self.has_queue = any(have_queues)
         self.shares_containers, self.may_read_alone, self.may_observe_logits = map(any, all_hints)
         if len(set(shapes)) == 1:
             return reach

@@ -8,9 +8,6 @@ sharded tensor needs all ranks. A write to a file cannot be left out in this way
 may read it back. So it is an obstacle, and the call then runs as the script's code. For a training
 call, only appending is one, since that call needs its turns. Later calls try turns again.
 
-A `queue.Queue` of the model is an obstacle too, since its lock keeps a turn from lending or
-restoring its items. One that feeds a thread is not, because that is how models prefetch weights.
-
 A compiler or a kernel library may write to its cache in any pass. That is no obstacle.
 """
 
@@ -23,7 +20,7 @@ import os
 import sys
 import tempfile
 import traceback
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -31,7 +28,6 @@ from typing import Any
 from seqsync import _packages, _patches
 from seqsync._packages import with_script_line
 from seqsync._patching import calling_first
-from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import private_names
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
@@ -103,25 +99,6 @@ def _stop(only_appends: bool, mode: str, file: Any = None) -> None:
             f"{with_script_line(source_line())} writes a file, and would do so in each turn"
         )
         raise StoppedTurn(call.obstacle)
-
-
-def stopping_at_queues(ids: Collection[int]) -> contextlib.AbstractContextManager[None]:
-    """Returns a block in which a pass stops before it changes one of these queues."""
-
-    def change(original: Any, queue: object, *args: Any, **kwargs: Any) -> Any:
-        if id(queue) in ids and (call := phases.of_thread(phases.Phase.FORWARD)):
-            text = (
-                f"{with_script_line(source_line())} changes a queue, and would do so in each turn; "
-                "keep the items in a collections.deque, or use the queue outside the model"
-            )
-            if call.rewind:
-                call.obstacle = text
-                raise StoppedTurn(text)
-            if running.turn and running.turn.is_split:
-                raise UnsupportedError(text)
-        return original(queue, *args, **kwargs)
-
-    return _patches.queues.wrapped(change, change)
 
 
 def _is_in_scratch_folder(file: Any) -> bool:
