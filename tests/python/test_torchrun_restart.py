@@ -82,8 +82,8 @@ def test_a_rank_is_killed_while_it_saves(forked, script, library, victim, fatal_
             WRAPPER="fsdp2",
         )
         errors = finish(run)[1]
+        assert (place.folder / f"killed{victim}").exists(), errors
         results = [json.loads((place.folder / f"result{r}.json").read_text()) for r in range(2)]
-    assert f"(exitcode: -9) local_rank: {victim}" in errors
     check_resumed(results, undisturbed, saved_step)
 
 

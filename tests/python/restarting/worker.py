@@ -14,9 +14,15 @@ from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 
+def die(*_):
+    """Leaves a mark, since torchrun may name another rank that has failed as a result."""
+    Path(f"killed{os.environ['RANK']}").touch()
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 def die_in_next_write():
     """The kernel sends SIGXFSZ once a part of the file is written."""
-    signal.signal(signal.SIGXFSZ, lambda *_: os.kill(os.getpid(), signal.SIGKILL))
+    signal.signal(signal.SIGXFSZ, die)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1000, 1000))
 
 
