@@ -357,6 +357,90 @@ def test_backward_hooks_fill_an_argument(launch):
     launch(*on_ddp(*loops, derivative_through_a_checkpoint))
 
 
+class StoringHook(Net):
+    """Its hook records a gradient, and stores an activation beside other attributes."""
+
+    def __init__(self):
+        super().__init__()
+        self.grads, self.means = [], []
+
+    def forward(self, x):
+        h = self.blocks[0](x)
+        mean = h.square().mean()
+
+        def hook(grad):
+            self.grads.append(grad.square().sum())
+            self.means.append(mean)
+            self.activation = h
+            self.norm = grad.norm().item()
+
+        h.register_hook(hook)
+        return self.blocks[1](h.tanh()).square().mean()
+
+
+def records_of_a_derivative(job):
+    model = job.wrap(StoringHook)
+    net = job.nets[0]
+    for create_graph in (False, True):
+        x = job.batch().requires_grad_()
+        loss = model(x)
+        torch.autograd.grad(loss, x, retain_graph=True, create_graph=create_graph)
+        job.log += [len(net.grads), net.norm]
+        job.log += [y.item() for y in net.grads + net.means]
+        note(job, net.activation)
+        (net.grads[-1] * 100 if create_graph else loss).backward()
+        job.log += [y.item() for y in net.grads]
+        job.step(model)
+        net.means.clear()
+
+
+class WithListOfLosses(WithAuxiliaryLoss):
+    def __init__(self):
+        super().__init__()
+        self.losses = []
+
+    def layer(self, x):
+        h = self.blocks[0](x).tanh()
+        self.losses.append(h.square().mean())
+        return self.blocks[1](h)
+
+
+def losses_that_a_checkpoint_appends(job):
+    model = job.wrap(WithListOfLosses)
+    losses = job.nets[0].losses
+    for _ in range(2):
+        x = job.batch().requires_grad_()
+        loss = model(x).square().mean()
+        torch.autograd.grad(loss, x, retain_graph=True)
+        assert len(losses) == 2
+        job.backward(loss + sum(losses), model)
+        job.step(model)
+        losses.clear()
+
+
+@thorough
+@pytest.mark.parametrize("loop", [records_of_a_derivative, losses_that_a_checkpoint_appends])
+@pytest.mark.parametrize("limits", [(), (with_small_limits,)], ids=["small", "large"])
+def test_a_derivative_stores_tensors_that_need_gradients(launch, loop, limits):
+    launch(*limits, *on_ddp(loop))
+
+
+def hook_in_a_call_and_its_derivative():
+    set_variable(2)
+    job = Job("DDP")
+    x = job.batch().requires_grad_()
+    loss = job.wrap(StoringHook)(x)
+    (slope,) = torch.autograd.grad(loss, x, create_graph=True)
+    with pytest.raises(seqsync.Error) as caught:
+        (loss + slope.norm()).backward()
+    return str(caught.value)
+
+
+@thorough
+def test_records_of_partial_gradients_are_refused(launch):
+    assert any("grads would run twice" in x for x in launch(hook_in_a_call_and_its_derivative))
+
+
 def write_before_a_hook():
     set_variable(2)
     job = Job("DDP")

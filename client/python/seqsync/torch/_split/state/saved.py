@@ -8,12 +8,21 @@ runs on the owner's values, and is undone afterwards. Only the owner then repeat
 
 What a pass starts on this rank, such as the transfer of a block of weights, is not undone.
 See Note [Lending state] in _models/sending/snapshot.py.
+
+Note [Queues]
+The items of a `queue.Queue` are saved too, so only the owner keeps what its pass has put there.
+They are not sent, since they may be this rank's buffers. If a result depends on items that differ
+between the ranks, operands.py raises.
+
+A queue is left alone if another thread may use it, since undoing a pass would lose that thread's
+items. So is a queue that a pass has shortened: its graph may still need a buffer from that pool.
 """
 
 from __future__ import annotations
 
 import contextlib
 import pickle
+import threading
 import weakref
 import zlib
 from collections.abc import Iterator
@@ -99,6 +108,8 @@ class SavedState:
         reach.objects = {}  # some have a graph
         reach.unsent = {}
         self._add_weights(changing or set())
+        self.objects |= reach.queues
+        self._caller = threading.current_thread()
         self._snapshot = StateSnapshot(self.objects)
         self._paths = {id(x): path for path, x in self._snapshot.containers.items()}
         for path, x in self._snapshot.containers.items():
@@ -136,6 +147,7 @@ class SavedState:
 
     def restore(self) -> None:
         """Undoes what a failed call outside a turn has done to the saved objects."""
+        self._leave_alone(self._shared_queues())
         self._snapshot.load({}, changed=self._snapshot.changes())
         self.large.restore()
 
@@ -270,12 +282,15 @@ class SavedState:
         writes = {path: compat.write_count(x) for path, x in self._constants.items()}
         writes |= {path: compat.write_count(p) for path, p in self._weights.items()}
         view, large_view = self._divided(view)
+        # A backward pass needs the items that its forward pass has put into a queue.
+        self._leave_alone(self._shared_queues() - view.keys(), view)
         end: View = {}
         edits: Edits = {}
         assignments: list[other_threads.Assignment] = []
         has_failed = False
 
         def collect_edits(swap: Swap) -> None:
+            self._leave_alone(self._shared_queues() | self._shortened_queues(), view, *swap)
             self._keep_assignments(assignments, view, swap)
             for path, edit in self._snapshot.edits(view, swap.end).items():
                 start = self._snapshot.contents_in(view, path)
@@ -299,6 +314,23 @@ class SavedState:
         """Returns `view` without the large containers and their entries, and the rest of it."""
         large = {path: x for path, x in view.items() if path in self.large.snapshot.saved}
         return {path: x for path, x in view.items() if path not in large}, large
+
+    def _shared_queues(self) -> set[str]:
+        """Returns the paths of all queues, if a thread that may use them has started meanwhile."""
+        queues = self._reach.queues
+        return set(queues) if queues and other_threads.may_use_queues(self._caller) else set()
+
+    def _shortened_queues(self) -> set[str]:
+        saved = self._snapshot.saved
+        return {path for path, x in self._reach.queues.items() if x.qsize() < len(saved[path])}
+
+    def _leave_alone(self, queues: set[str], *views: View) -> None:
+        """Stops restoring these `queues` in the passes of this call. See Note [Queues]."""
+        for path in queues:
+            self._snapshot.containers.pop(path, None)
+        for path in self._reach.queues.keys() - self._snapshot.containers.keys():
+            for view in views:
+                view.pop(path, None)
 
     def _keep_assignments(
         self, assignments: list[other_threads.Assignment], view: View, swap: Swap

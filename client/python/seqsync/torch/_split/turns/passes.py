@@ -22,7 +22,6 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.gpu.cudnn_plans import Choices
 from seqsync.torch._core.runtime import History
-from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.batch_loop.adapter import naming_owner
@@ -52,7 +51,8 @@ from seqsync.torch._split.short import room
 from seqsync.torch._split.short.tokens import flags_of, samples_in, sizes_of
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers, LateWrite
 from seqsync.torch._split.state.operands import Operands
-from seqsync.torch._split.turns import writes
+from seqsync.torch._split.state.reach import Place
+from seqsync.torch._split.turns import derivative_edits, writes
 from seqsync.torch._split.turns.request import Derivative, Request, containers_in
 from seqsync.torch._split.turns.threads import default_dtype, uncounted
 
@@ -67,6 +67,7 @@ class Graph(NamedTuple):
     taps: dict[int, GradientTap]  # of the results on which others depend, by their position
     watched: TurnTensors
     containers: dict[str, Any]  # among the arguments, by path, if a hook may fill them
+    is_freed: bool = False  # by a derivative
 
 
 class ForwardResult(NamedTuple):
@@ -107,6 +108,8 @@ class Passes:
         # It gets the number of a KV cache among the outputs and that cache, and gives a stand-in.
         self.replace_cache: Callable[[int, object], object] = lambda *_: UnaskedCache(None)
         self.large: Deliveries | None = None  # the outputs of the first forward pass
+        self.changed_by_hooks: set[Place] = set()  # in the latest backward pass
+        self._changed_in_forward: set[Place] = set()  # and so again by a checkpoint
         self._transfers = LateTransfers(self._group, owner)
         self._graph: Graph | None = None
         self._graph_version = model.failures.graph_version
@@ -287,13 +290,18 @@ class Passes:
         del value
         watched = results.watched
         changed: Writes = {}
+        self._changed_in_forward = derivative_edits.changed_places(edits)
+        assigned = derivative_edits.places_with_graph(edits)
+        has_graph = True
         for part in derivatives:
+            derivative = part.unpack()
+            # A repeat needs the graph, since the script uses a tensor that a hook has stored.
+            has_graph = derivative.create_graph or bool(self.large) or part is not derivatives[-1]
             watch = _Copies(containers, ())
             installed = request.state.installed(end)
-            with installed as (_, edits), watched.watching(self.is_own) as by_hooks:
-                derivative = part.unpack()
-                found = self._differentiate(results, leaves, derivative)
-            edits = _edits_for_script(edits | watch.edits(), derivative)
+            with installed as (end, edits), watched.watching(self.is_own) as by_hooks:
+                found = self._differentiate(results, leaves, derivative, has_graph)
+            edits = derivative_edits.without_recomputed(edits | watch.edits(), assigned)
             results = Results(self._group, found, edits, owner=self.owner)
             changed |= watched.hidden_writes() | self._on_owner(by_hooks)
 
@@ -302,6 +310,8 @@ class Passes:
         may_have_hooks = log.has_tensor_hooks or (request.has_gradients and not self.is_split)
         request.may_fill_arguments |= may_have_hooks and self.is_own
         self._keep_graph(results, leaves, end, watched, containers if may_have_hooks else {})
+        if not has_graph and self._graph:
+            self._graph = self._graph._replace(is_freed=True)
         kept = request.state.to_keep(end)
         passed_on = borrowed.passed_on(results.tensors)
         tensors = self._hand_over(results)
@@ -385,7 +395,7 @@ class Passes:
             request.unused |= request.state.weights.keep_only(log.weights)
 
     def _differentiate(
-        self, results: Results, leaves: list[Tensor], derivative: Derivative
+        self, results: Results, leaves: list[Tensor], derivative: Derivative, retain_graph: bool
     ) -> Grads:
         """Returns the gradients that the script has asked for with `torch.autograd.grad`."""
         used = [
@@ -400,6 +410,7 @@ class Passes:
                 [x for x, _ in used],
                 wanted,
                 [grad for _, grad in used],
+                retain_graph=retain_graph,
                 create_graph=derivative.create_graph,
                 allow_unused=True,
             )
@@ -439,6 +450,7 @@ class Passes:
             return
         runs_backward |= any(flag for (flag,) in self._group.numbers(self._has_hooks()))
         runs_backward &= self._request.has_gradients  # a leaf among the outputs may still need one
+        runs_backward &= not graph.is_freed
         if runs_backward and graph.outputs.handles and not self._model.communicates:
             with (
                 self._in_backward(),
@@ -486,7 +498,8 @@ class Passes:
         The owner's arguments count, except for `is_last`. `only` has the positions of the weights
         that get a gradient, if the script has named them.
         """
-        if self._graph_version != self._model.failures.graph_version:
+        is_freed = self._graph is not None and self._graph.is_freed
+        if is_freed or self._graph_version != self._model.failures.graph_version:
             self._graph = None
             self.check()
         if self._graph is None:
@@ -520,6 +533,8 @@ class Passes:
             changed = self._on_owner(changed)
         if self.is_own:
             self.apply(results.unpack(tensors)[1])
+            places = derivative_edits.changed_places(edits)
+            self.changed_by_hooks = places - self._changed_in_forward
         self.check()
         sums = self._sum_of_gradients(graph.leaves)
         return sums, random_states, graph.watched.hidden_writes() | changed
@@ -668,21 +683,6 @@ class _Copies:
 
     def written(self) -> list[int]:
         return [i for i, x in enumerate(self._tensors) if compat.write_count(x) != self._writes[i]]
-
-
-def _edits_for_script(edits: Edits, derivative: Derivative) -> Edits:
-    """Selects what the script gets of the changes during a derivative.
-
-    The graph of a tensor that a checkpoint has recomputed is gone. With `create_graph`, the hooks
-    run again in the derivative's own backward pass, which then makes their changes.
-    """
-    if derivative.create_graph:
-        return {}
-    return {
-        path: edit
-        for path, edit in edits.items()
-        if not any(x.requires_grad for x in tensors_of(contents.values_of(edit)).values())
-    }
 
 
 def _counting_writes() -> contextlib.AbstractContextManager[object]:

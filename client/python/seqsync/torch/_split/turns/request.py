@@ -182,9 +182,9 @@ class Request:
         hints = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
         # Any refusal must follow this exchange: only then can all ranks begin the call again.
         digest = zlib.crc32(repr(reach.shapes).encode())
-        by_rank = group.numbers(digest, reach.has_queue, bool(reach.shared), *hints)
+        by_rank = group.numbers(digest, reach.has_unsaved_queue, bool(reach.shared), *hints)
         shapes, have_queues, *all_hints = zip(*by_rank, strict=True)
-        self.has_queue = any(have_queues)
+        self.has_unsaved_queue = any(have_queues)
         self.shares_containers, self.may_read_alone, self.may_observe_logits = map(any, all_hints)
         if len(set(shapes)) == 1:
             return reach
