@@ -29,7 +29,7 @@ from versions import has, needs
 import seqsync.torch
 from _split.loops import llama
 from _split.short import threshold
-from _split.support import PROBES, WIDTH, Job, Net, compare, count, error, expecting, run
+from _split.support import PROBES, WIDTH, Net, compare, count, error, expecting, run
 from _split.test_drawn import seeds_from
 from seqsync.torch._internals import compat
 from seqsync.torch._split.model.failures import Failures

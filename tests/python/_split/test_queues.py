@@ -1,7 +1,9 @@
 """Only the owner keeps what a turn puts into a queue, unless another thread may use that."""
 
 import queue
+import sys
 import threading
+import types
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -13,6 +15,7 @@ from turns.support import set_variable
 import seqsync
 from _split.support import Job, Net, error
 from _split.test_offers import compare_all_lengths
+from seqsync.torch._split.state import queues
 
 pytestmark = pytest.mark.slow
 thorough = pytest.mark.thorough
@@ -48,17 +51,37 @@ def test_the_first_result_that_depends_on_a_queue_is_refused(launch, wrapper):
     launch(model_with_a_bank, wrapper)
 
 
-def bank_in_a_simple_queue():
+class Scheduled(Net):
+    """Shortens its queue in each call from the third on."""
+
+    def __init__(self):
+        super().__init__()
+        self.calls = 0
+        self.gains = queue.Queue()
+        for gain in range(1, 30):
+            self.gains.put(gain / 10)
+
+    def forward(self, x):
+        self.calls += 1
+        return super().forward(x) * (self.gains.get() if self.calls > 2 else 1)
+
+
+def simple_bank():
+    return MemoryBank(queue.SimpleQueue(), 4)
+
+
+def model_with_an_unrestored_queue(make):
     set_variable(2)
     job = Job("DDP")
-    model = job.wrap(lambda: MemoryBank(queue.SimpleQueue(), 4))
+    model = job.wrap(make)
     with pytest.raises(seqsync.Error, match=r"a repeat .* other values .*test_queues.py:\d+"):
         job.train(model, lambda x, _: error(model(x), x), steps=5)
 
 
 @thorough
-def test_a_repeated_pass_checks_a_queue_that_is_not_saved(launch):
-    launch(bank_in_a_simple_queue)
+@pytest.mark.parametrize("make", [simple_bank, Scheduled])
+def test_a_repeated_pass_checks_a_queue_that_is_not_restored(launch, make):
+    launch(model_with_an_unrestored_queue, make)
 
 
 class Reporting(Net):
@@ -106,6 +129,27 @@ class Pooling(Net):
 def model_with_a_pool_of_buffers(job):
     model = job.wrap(Pooling)
     job.train(model, lambda x, _: error(model(x), x), steps=5)
+    job.log.append(job.nets[0].pool.qsize())
+
+
+class LatePool(Net):
+    def __init__(self):
+        super().__init__()
+        self.pool = queue.Queue()
+        self.lock = None
+
+    def forward(self, x):
+        if self.lock is None:
+            self.lock = threading.Lock()
+            self.pool.put(torch.ones(1))
+        gain = self.pool.get_nowait()
+        self.pool.put(gain)
+        return super().forward(x) * gain
+
+
+def model_that_fills_its_pool_once(job):
+    model = job.wrap(LatePool)
+    job.train(model, lambda x, _: error(model(x), x))
     job.log.append(job.nets[0].pool.qsize())
 
 
@@ -168,4 +212,22 @@ def model_that_starts_a_thread(job):
 def test_a_model_with_a_harmless_queue_is_split(launch):
     cases = [(wrapper, model_with_a_pool_of_buffers) for wrapper in ("DDP", "FSDP2")]
     cases += [("DDP", model_with_a_queue_for_its_thread), ("DDP", model_that_starts_a_thread)]
-    launch(compare_all_lengths, cases)
+    launch(compare_all_lengths, [*cases, ("DDP", model_that_fills_its_pool_once)])
+
+
+def thread_of_a_local_package():
+    def prefetch():
+        done.wait(60)
+
+    prefetch.__module__ = "datasets.prefetch"
+    sys.modules[prefetch.__module__] = types.SimpleNamespace(__file__=__file__)
+    done = threading.Event()
+    assert queues.can_be_saved(queue.Queue())
+    threading.Thread(target=prefetch).start()
+    assert not queues.can_be_saved(queue.Queue())
+    done.set()
+
+
+@thorough
+def test_a_local_package_with_the_name_of_a_library_may_share_a_queue(launch):
+    launch(thread_of_a_local_package)

@@ -425,6 +425,116 @@ def test_a_derivative_stores_tensors_that_need_gradients(launch, loop, limits):
     launch(*limits, *on_ddp(loop))
 
 
+class Summing(Net):
+    """Its hook counts its runs, and scales each gradient by the norms so far."""
+
+    def __init__(self):
+        super().__init__()
+        self.runs = 0
+        self.norms = torch.zeros(())
+
+    def hook(self, grad):
+        self.runs += 1
+        self.norms = self.norms + grad.norm()
+        return grad / self.norms
+
+    def forward(self, x):
+        h = self.blocks[0](x)
+        h.register_hook(self.hook)
+        return self.blocks[1](h.tanh()).square().mean()
+
+
+def sums_over_several_backward_passes(job):
+    model = job.wrap(Summing)
+    net = job.nets[0]
+    for derivatives in (0, 2):
+        x = job.batch().requires_grad_()
+        loss = model(x) + model(job.batch())
+        for _ in range(derivatives):
+            note(job, *torch.autograd.grad(loss, x, retain_graph=True))
+        loss.backward()
+        job.step(model)
+        job.log += [net.runs, net.norms.item()]
+    assert net.runs == 6
+
+
+@thorough
+def test_a_hook_keeps_a_sum_over_several_backward_passes(launch):
+    launch(*on_ddp(sums_over_several_backward_passes))
+
+
+class Clipping(Net):
+    """Keeps auxiliary losses in containers. Its hook must get the whole gradient at once."""
+
+    def __init__(self):
+        super().__init__()
+        self.losses = []
+        self.register_buffer("passes", torch.zeros(()))
+
+    def layer(self, h):
+        self.passes += 1
+        self.pair = h.square().mean(), None
+        self.losses[:] = [h.sin().mean()]
+        return self.blocks[1](h.tanh())
+
+    def forward(self, x):
+        h = self.blocks[0](x)
+        h.register_hook(lambda grad: grad.clamp(-5e-4, 5e-4))
+        return checkpoint(self.layer, h, use_reentrant=False).square().mean()
+
+
+def recomputed_losses_and_buffers(job):
+    model = job.wrap(Clipping)
+    net = job.nets[0]
+    x = job.batch().requires_grad_()
+    loss = model(x)
+    torch.autograd.grad(loss, x, retain_graph=True)
+    (loss + net.pair[0] + net.losses[0]).backward()
+    job.step(model)
+    assert net.passes == 3
+
+
+class CountingPasses(WithListOfLosses):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("passes", torch.zeros(()))
+
+    def layer(self, x):
+        self.passes += 1
+        return super().layer(x)
+
+
+def penalty_through_a_checkpoint(job):
+    model = job.wrap(CountingPasses)
+    x = job.batch().requires_grad_()
+    loss = model(x).square().mean()
+    (slope,) = torch.autograd.grad(loss, x, create_graph=True)
+    (loss + slope.norm()).backward()
+    job.step(model)
+    assert job.nets[0].passes == len(job.nets[0].losses) == 3
+
+
+@expecting(warning="the hook that changes kept runs twice")
+def penalty_beside_an_unread_gradient(job):
+    def results(net, x, h):
+        h.register_hook(lambda grad: setattr(net, "kept", grad.detach()))
+        return h.square().mean()
+
+    model = job.wrap(Net)
+    x = job.batch().requires_grad_()
+    loss = model(x, results)
+    (slope,) = torch.autograd.grad(loss, x, create_graph=True)
+    (loss + slope.norm()).backward()
+    job.step(model)
+
+
+@thorough
+def test_hooks_beside_a_derivative_give_the_plain_weights(launch):
+    loops = recomputed_losses_and_buffers, penalty_through_a_checkpoint
+    results = launch(*on_ddp(*loops, penalty_beside_an_unread_gradient))
+    assert any(warnings for _, runs in results for *_, warnings in runs)
+
+
 def hook_in_a_call_and_its_derivative():
     set_variable(2)
     job = Job("DDP")
@@ -438,7 +548,7 @@ def hook_in_a_call_and_its_derivative():
 
 @thorough
 def test_records_of_partial_gradients_are_refused(launch):
-    assert any("grads would run twice" in x for x in launch(hook_in_a_call_and_its_derivative))
+    assert any("grads runs twice" in x for x in launch(hook_in_a_call_and_its_derivative))
 
 
 def write_before_a_hook():

@@ -18,17 +18,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from seqsync import _packages, _patches
+from seqsync import _patches
 from seqsync.torch._internals import compat
 
 _ARGUMENTS_MAX = 32  # a longer container on a thread holds its data
-# Their threads, such as those of a data loader or a progress bar, use only their own queues.
-_WITH_OWN_QUEUES = (
-    *(f"{package}." for package in _packages.PROCESS_OBJECTS - {"seqsync"}),
-    "multiprocessing.queues",
-    "tensorboard.",
-    "tensorboardX.",
-)
 
 
 class Assignment(NamedTuple):
@@ -57,18 +50,6 @@ def work_of(thread: threading.Thread) -> list[Any]:
         if type(x) in (tuple, list, dict) and len(x) <= _ARGUMENTS_MAX:
             found += x.values() if type(x) is dict else x
     return found
-
-
-def may_use_queues(caller: threading.Thread) -> bool:
-    """Returns whether a thread beside the model's `caller` may use a queue of the script."""
-    return not all(x is caller or _has_own_queues(x) for x in of_script())
-
-
-def _has_own_queues(thread: threading.Thread) -> bool:
-    if isinstance(thread, threading._DummyThread):  # a native thread, such as autograd's for a GPU
-        return True
-    work = getattr(thread, "_target", None) or thread.run
-    return str(getattr(work, "__module__", "")).startswith(_WITH_OWN_QUEUES)
 
 
 def held_back() -> contextlib.AbstractContextManager[object]:

@@ -47,7 +47,7 @@ from seqsync.torch._models.sending import contents, objects
 from seqsync.torch._models.sending.contents import Names
 from seqsync.torch._models.sending.packing import SentLate
 from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable, is_scalar
-from seqsync.torch._split.state import other_threads
+from seqsync.torch._split.state import other_threads, queues
 from seqsync.torch._split.state.large import sizes
 
 Place = tuple[str, Any]  # the path of a table, and a key
@@ -97,7 +97,7 @@ class Reach:
         self.unsent: dict[str, Tensor] = {}  # the tensors that are too large to send, by path
         self.outlet: str | None = None  # describes a file or a queue, whose writes would last
         self.queues: dict[str, queue.Queue[Any]] = {}  # whose items are saved, by path
-        self.has_unsaved_queue = False  # see Note [Queues] in saved.py
+        self.has_queue = False  # which may not be restored; see queues.py
         self.unvisited: str | None = None  # the path at which the search has met its limit
         self.modules: list[nn.Module] = []
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
@@ -288,9 +288,10 @@ class Reach:
         self._seen.add(id(x))
         if depth <= _OUTLET_DEPTH_MAX:
             self.outlet = self.outlet or _describe_outlet(path, x)
-        if issubclass(kind, _QUEUES):
-            self._add_queue(path, x, depth)
-        if objects.is_function(x):
+            self.has_queue |= issubclass(kind, _QUEUES)
+        if queues.can_be_saved(x):
+            self.queues[path] = x
+        elif objects.is_function(x):
             self._add_function(path, x)
         elif issubclass(kind, contents.GENERATORS):
             self.objects[path] = x
@@ -303,13 +304,6 @@ class Reach:
             self._pending.append((path, x.__self__, depth))
         elif kind is threading.local or (objects.is_plain(kind) and hasattr(x, "__dict__")):
             self._add_object(path, x, depth)
-
-    def _add_queue(self, path: str, x: Any, depth: int) -> None:
-        is_known = type(x) in (queue.Queue, queue.LifoQueue)
-        if is_known and not other_threads.may_use_queues(threading.current_thread()):
-            self.queues[f"{path} items"] = x
-        elif depth <= _OUTLET_DEPTH_MAX:
-            self.has_unsaved_queue = True
 
     def _add_container(self, path: str, x: Any, depth: int) -> None:
         if isinstance(x, dict):

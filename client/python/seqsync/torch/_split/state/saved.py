@@ -8,14 +8,6 @@ runs on the owner's values, and is undone afterwards. Only the owner then repeat
 
 What a pass starts on this rank, such as the transfer of a block of weights, is not undone.
 See Note [Lending state] in _models/sending/snapshot.py.
-
-Note [Queues]
-The items of a `queue.Queue` are saved too, so only the owner keeps what its pass has put there.
-They are not sent, since they may be this rank's buffers. If a result depends on items that differ
-between the ranks, operands.py raises.
-
-A queue is left alone if another thread may use it, since undoing a pass would lose that thread's
-items. So is a queue that a pass has shortened: its graph may still need a buffer from that pool.
 """
 
 from __future__ import annotations
@@ -43,7 +35,7 @@ from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, Swap, V
 from seqsync.torch._models.sending.values import stable_copy
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.tensor import Sharded
-from seqsync.torch._split.state import other_threads, weight_access
+from seqsync.torch._split.state import other_threads, queues, weight_access
 from seqsync.torch._split.state.large.lending import LargeCache, LargeState
 from seqsync.torch._split.state.reach import (
     LASTING,
@@ -290,7 +282,7 @@ class SavedState:
         has_failed = False
 
         def collect_edits(swap: Swap) -> None:
-            self._leave_alone(self._shared_queues() | self._shortened_queues(), view, *swap)
+            self._leave_alone(self._shared_queues() | self._queues_of_rank(), view, *swap)
             self._keep_assignments(assignments, view, swap)
             for path, edit in self._snapshot.edits(view, swap.end).items():
                 start = self._snapshot.contents_in(view, path)
@@ -317,16 +309,22 @@ class SavedState:
 
     def _shared_queues(self) -> set[str]:
         """Returns the paths of all queues, if a thread that may use them has started meanwhile."""
-        queues = self._reach.queues
-        return set(queues) if queues and other_threads.may_use_queues(self._caller) else set()
+        paths = set(self._reach.queues)
+        return paths if paths and queues.may_be_shared(self._caller) else set()
 
-    def _shortened_queues(self) -> set[str]:
-        saved = self._snapshot.saved
-        return {path for path, x in self._reach.queues.items() if x.qsize() < len(saved[path])}
+    def _queues_of_rank(self) -> set[str]:
+        """Returns the paths of the queues in which the running pass keeps this rank's own work."""
+        found = set()
+        for path, x in self._reach.queues.items():
+            beside = self.assigned_since_call(path.rpartition(".")[0]).values()
+            is_set_up = any(map(_is_own_work, beside))
+            if is_set_up or queues.is_working_memory(x, self._snapshot.saved[path]):
+                found.add(path)
+        return found
 
-    def _leave_alone(self, queues: set[str], *views: View) -> None:
-        """Stops restoring these `queues` in the passes of this call. See Note [Queues]."""
-        for path in queues:
+    def _leave_alone(self, paths: set[str], *views: View) -> None:
+        """Stops restoring the queues at these `paths` in the passes of this call. See queues.py."""
+        for path in paths:
             self._snapshot.containers.pop(path, None)
         for path in self._reach.queues.keys() - self._snapshot.containers.keys():
             for view in views:
@@ -364,6 +362,14 @@ class SavedState:
         """Returns the script's container that gets the changes which a pass has made at `path`."""
         return self.objects.get(path, self.large.snapshot.containers.get(path))
 
+    def assigned_since_call(self, path: str) -> dict[Any, Any]:
+        """Returns the entries of the table at `path` that are newer than the call."""
+        saved = self._snapshot.saved.get(path)
+        if path not in self._snapshot.containers or not isinstance(saved, dict):
+            return {}
+        present = contents.read(self._snapshot.containers[path])
+        return {key: x for key, x in present.items() if saved.get(key, Key.ABSENT) is not x}
+
     def _without_own_work(
         self, path: str, start: Any, edit: Edit, swap: Swap, has_failed: bool
     ) -> Edit | None:
@@ -374,6 +380,8 @@ class SavedState:
             return _is_own_work(x) and not (has_failed and is_function_of_script(x))
 
         if isinstance(edit, contents.Items):
+            if path in self._reach.queues and edit.are_appended:
+                start = edit.dropped  # a queue may be too long to look at all of its items
             if not any(map(is_own, (*start, *edit.items))):
                 return edit if contents.is_change(edit) else None
             lasting: Edit = edit

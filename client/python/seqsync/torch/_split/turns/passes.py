@@ -49,10 +49,11 @@ from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short import room
 from seqsync.torch._split.short.tokens import flags_of, samples_in, sizes_of
+from seqsync.torch._split.state import hook_edits
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers, LateWrite
 from seqsync.torch._split.state.operands import Operands
 from seqsync.torch._split.state.reach import Place
-from seqsync.torch._split.turns import derivative_edits, writes
+from seqsync.torch._split.turns import writes
 from seqsync.torch._split.turns.request import Derivative, Request, containers_in
 from seqsync.torch._split.turns.threads import default_dtype, uncounted
 
@@ -290,18 +291,24 @@ class Passes:
         del value
         watched = results.watched
         changed: Writes = {}
-        self._changed_in_forward = derivative_edits.changed_places(edits)
-        assigned = derivative_edits.places_with_graph(edits)
+        self._changed_in_forward = hook_edits.changed_places(edits, {})
+        of_forward = hook_edits.ForwardEdits(edits if derivatives else {})
         has_graph = True
         for part in derivatives:
             derivative = part.unpack()
+            is_repeat = self.large is not None or part is not derivatives[-1]
             # A repeat needs the graph, since the script uses a tensor that a hook has stored.
-            has_graph = derivative.create_graph or bool(self.large) or part is not derivatives[-1]
+            has_graph = derivative.create_graph or is_repeat
             watch = _Copies(containers, ())
-            installed = request.state.installed(end)
+            buffers = request.state.to_keep(end)
+            # With a graph, the derivative's own backward pass updates the owner's buffers.
+            installed = request.state.installed(end, with_opaque=has_graph or not self.is_own)
             with installed as (end, edits), watched.watching(self.is_own) as by_hooks:
+                self.apply(derivative.present)
                 found = self._differentiate(results, leaves, derivative, has_graph)
-            edits = derivative_edits.without_recomputed(edits | watch.edits(), assigned)
+            end = buffers | end
+            edits = of_forward.without_repeats(edits | watch.edits(), derivative.create_graph)
+            self._note_hooks(edits, derivative.present)
             results = Results(self._group, found, edits, owner=self.owner)
             changed |= watched.hidden_writes() | self._on_owner(by_hooks)
 
@@ -509,8 +516,10 @@ class Passes:
         self.free_shards()
         request = self._request
         device = request.stream_device
-        own = only, random_states, torch.get_default_dtype(), request.inner_outputs.retained()
-        grads, (only, random_states, dtype, retained) = self._share(grads, graph, own)
+        present = self._model.hook_places.changes_since(request.state) if self.is_own else {}
+        sent = present if self.is_split else {}
+        own = only, random_states, torch.get_default_dtype(), request.inner_outputs.retained(), sent
+        grads, (only, random_states, dtype, retained, sent) = self._share(grads, graph, own)
         for position in retained:
             graph.taps[position](functools.partial(self._retain, position))
         loss = graph.outputs.loss(self._scaled(grads, graph))
@@ -521,6 +530,7 @@ class Passes:
         arguments = _Copies(graph.containers, ())
         with self._in_backward(dtype), self._keeping_gradients():
             with installed as (_, edits), self._dividing(graph.leaves):
+                self.apply(present if self.is_own else sent)
                 streams.set_states(device, random_states)
                 with (
                     graph.watched.watching(self.is_own) as changed,
@@ -533,11 +543,15 @@ class Passes:
             changed = self._on_owner(changed)
         if self.is_own:
             self.apply(results.unpack(tensors)[1])
-            places = derivative_edits.changed_places(edits)
-            self.changed_by_hooks = places - self._changed_in_forward
+            self._note_hooks(edits, present)
         self.check()
         sums = self._sum_of_gradients(graph.leaves)
         return sums, random_states, graph.watched.hidden_writes() | changed
+
+    def _note_hooks(self, edits: Edits, given: Edits) -> None:
+        """Notes what a backward pass has changed, apart from what a checkpoint would repeat."""
+        self.changed_by_hooks = hook_edits.changed_places(edits, given) - self._changed_in_forward
+        self._model.hook_places.add(self.changed_by_hooks)
 
     def _send(self, value: object, edits: Edits) -> tuple[Results, list[Tensor]]:
         """Returns results and their tensors, which the owner can unpack without the others."""

@@ -41,8 +41,9 @@ from seqsync.torch._split.outputs.backward_writes import ScriptTensors
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.state import hook_edits
 from seqsync.torch._split.state.reach import Place
-from seqsync.torch._split.turns import derivative_edits, heap, other_draws, threads
+from seqsync.torch._split.turns import heap, other_draws, threads
 from seqsync.torch._split.turns.passes import ForwardResult, Passes
 from seqsync.torch._split.turns.request import Derivative, Request
 from seqsync.torch._split.turns.whole_passes import WholePasses, late_cache, plan_for_one_rank
@@ -591,21 +592,21 @@ class CallInTurns:
             self._repeat_once(turn)
 
     def _check_hooks(self, turn: Passes) -> None:
-        """Raises if a hook records parts of one gradient. See derivative_edits.py."""
+        """Reports a hook that records parts of one gradient. See hook_edits.py."""
         assert self.wish
         earlier = self.wish.changed.setdefault(self._script_tensors, set())
-        derivative_edits.refuse_partial_records(earlier & turn.changed_by_hooks, self._line)
+        hook_edits.check_partial_records(earlier & turn.changed_by_hooks, self._line)
         earlier |= turn.changed_by_hooks
 
     def _must_check_queue(self, turn: Passes) -> bool:
-        """Returns whether to repeat a turn for a queue that is not saved, in calls 1, 4, 9 and so on.
+        """Returns whether to repeat a turn of a model with a queue, in its calls 1, 4, 9 and so on.
 
-        A bank of features may affect the results only once it is full.
+        Not every queue is restored, and a bank of features may be used only once it is full.
         """
         if self._has_groups and self.model.communicates:  # another group may have no queue
             return False
         is_square = math.isqrt(self._number) ** 2 == self._number
-        return self._request.has_unsaved_queue and is_square and turn is self._turns[0]
+        return self._request.has_queue and is_square and turn is self._turns[0]
 
     def _repeat_once(self, turn: Passes) -> None:
         """Repeats one forward pass, as a check.
@@ -644,7 +645,8 @@ class CallInTurns:
         holding.release("torch.autograd.grad")
         weights = wish.weights or {}
         inputs = len(self._request.differentiable)
-        derivative = Derivative(grads, list(weights), inputs, wish.creates_graph)
+        present = self.model.hook_places.changes_since(self._request.state)
+        derivative = Derivative(grads, list(weights), inputs, wish.creates_graph, present)
         request = self._request.with_derivative(derivative)
         if self.is_optional and not self._do_all_differentiate():
             self._check_repeatable_whole("other ranks do not call torch.autograd.grad")

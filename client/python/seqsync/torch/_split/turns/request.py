@@ -50,6 +50,7 @@ class Derivative(NamedTuple):
     weights: list[int]  # the positions of those that are wanted, besides all inputs
     inputs: int  # their number
     create_graph: bool
+    present: snapshot.Edits  # the values that hooks have changed since the call
 
 
 def pack_arguments(inputs: Inputs, device: torch.device) -> Packed:
@@ -182,9 +183,9 @@ class Request:
         hints = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
         # Any refusal must follow this exchange: only then can all ranks begin the call again.
         digest = zlib.crc32(repr(reach.shapes).encode())
-        by_rank = group.numbers(digest, reach.has_unsaved_queue, bool(reach.shared), *hints)
+        by_rank = group.numbers(digest, reach.has_queue, bool(reach.shared), *hints)
         shapes, have_queues, *all_hints = zip(*by_rank, strict=True)
-        self.has_unsaved_queue = any(have_queues)
+        self.has_queue = any(have_queues)
         self.shares_containers, self.may_read_alone, self.may_observe_logits = map(any, all_hints)
         if len(set(shapes)) == 1:
             return reach
