@@ -463,6 +463,32 @@ def test_a_hook_keeps_a_sum_over_several_backward_passes(launch):
     launch(*on_ddp(sums_over_several_backward_passes))
 
 
+class Caching(Net):
+    """Has a cache with one entry, whose key a checkpoint changes in the backward pass."""
+
+    base = None
+
+    def scaled(self, x, block, base):
+        if base != self.base:
+            self.base = base
+            self.table = torch.arange(WIDTH).div(base).cos()
+        return block(x * self.table).tanh()
+
+    def forward(self, x):
+        h = checkpoint(self.scaled, x, self.blocks[0], 2, use_reentrant=False)
+        return self.scaled(h, self.blocks[1], 7).square().mean()
+
+
+def several_calls_with_a_cache(job):
+    model = job.wrap(Caching)
+    job.train(model, lambda x, _: model(x) + model(-x) + model(x * 2))
+
+
+@thorough
+def test_a_backward_pass_gets_no_new_key_beside_an_old_table(launch):
+    launch(*on_ddp(several_calls_with_a_cache))
+
+
 class Clipping(Net):
     """Keeps auxiliary losses in containers. Its hook must get the whole gradient at once."""
 

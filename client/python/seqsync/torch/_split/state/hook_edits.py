@@ -17,7 +17,7 @@ from torch import Tensor
 
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._models.outputs import LARGE_BYTES
-from seqsync.torch._models.sending.contents import Items
+from seqsync.torch._models.sending.contents import Items, Key
 from seqsync.torch._models.sending.packing import is_dense
 from seqsync.torch._models.sending.snapshot import Edits
 from seqsync.torch._models.sending.values import is_scalar
@@ -28,15 +28,26 @@ _PLACES_MAX = 4096  # a hook may use a new key in each step
 
 
 class HookPlaces:
-    """Remembers the attributes, variables and keys that a model's backward passes assign."""
+    """Remembers the attributes, variables and keys that a model's backward passes assign.
+
+    A pass gets all of their present values or none. Otherwise, the new key of a cache could stand
+    beside its old table.
+    """
 
     def __init__(self) -> None:
         self._places: set[Place] = set()
+        self._can_send_all = True
 
-    def add(self, places: set[Place]) -> None:
+    def add(self, edits: Edits, changed_in_forward: set[Place]) -> None:
+        """Notes the `edits` of a backward pass."""
         if len(self._places) > _PLACES_MAX:
             self._places.clear()
-        self._places |= {(path, key) for path, key in places if isinstance(key, str | int)}
+        for (path, key), x in _by_place(edits).items():
+            can_send = isinstance(key, str | int) and _is_small(x)
+            self._can_send_all &= can_send and (path, key) not in changed_in_forward
+            self._places.add((path, key))
+        if not self._can_send_all:
+            self._places.clear()
 
     def changes_since(self, state: SavedState) -> Edits:
         """Returns the numbers and small tensors that they have got since `state` was saved."""
@@ -51,7 +62,7 @@ class HookPlaces:
 def _is_small(x: object) -> bool:
     if isinstance(x, Tensor):
         return is_dense(x) and not x.requires_grad and x.nbytes < LARGE_BYTES
-    return is_scalar(x)
+    return x is not Key.ABSENT and is_scalar(x)
 
 
 def _by_place(edits: Edits) -> dict[Place, object]:

@@ -307,8 +307,8 @@ class Passes:
                 self.apply(derivative.present)
                 found = self._differentiate(results, leaves, derivative, has_graph)
             end = buffers | end
-            edits = of_forward.without_repeats(edits | watch.edits(), derivative.create_graph)
             self._note_hooks(edits, derivative.present)
+            edits = of_forward.without_repeats(edits | watch.edits(), derivative.create_graph)
             results = Results(self._group, found, edits, owner=self.owner)
             changed |= watched.hidden_writes() | self._on_owner(by_hooks)
 
@@ -551,7 +551,7 @@ class Passes:
     def _note_hooks(self, edits: Edits, given: Edits) -> None:
         """Notes what a backward pass has changed, apart from what a checkpoint would repeat."""
         self.changed_by_hooks = hook_edits.changed_places(edits, given) - self._changed_in_forward
-        self._model.hook_places.add(self.changed_by_hooks)
+        self._model.hook_places.add(edits, self._changed_in_forward)
 
     def _send(self, value: object, edits: Edits) -> tuple[Results, list[Tensor]]:
         """Returns results and their tensors, which the owner can unpack without the others."""
