@@ -62,7 +62,6 @@ FOREIGN = {
     "_packages": "_current_frames _getframe",
     "errors": "_getframe _showwarnmsg_impl",
     "torch._split.short.limits": "_attn_implementation",
-    "torch._split.state.queues": "_DummyThread _target",
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
     "_global_forward_pre_hooks _root_pre_forward _C _dynamo _set_lru_cache "
     "_has_any_global_hook _gradient_checkpointing_func",

@@ -12,6 +12,7 @@ import queue
 import random
 import tempfile
 import types
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from unittest import mock
 
@@ -29,7 +30,7 @@ from versions import has, needs
 import seqsync.torch
 from _split.loops import llama
 from _split.short import threshold
-from _split.support import PROBES, WIDTH, Net, compare, count, error, expecting, run
+from _split.support import PROBES, WIDTH, Job, Net, compare, count, error, expecting, run
 from _split.test_drawn import seeds_from
 from seqsync.torch._internals import compat
 from seqsync.torch._split.model.failures import Failures
@@ -760,6 +761,81 @@ def model_that_writes(job):
 
 def test_a_model_prints_logs_and_writes_once(launch):
     launch(compare_all_lengths, [("DDP", model_that_writes)])
+
+
+class MemoryBank(Net):
+    """Uses its queue only when that is full, which is after the first call."""
+
+    def __init__(self):
+        super().__init__()
+        self.bank = queue.Queue(4)
+
+    def forward(self, x):
+        y = super().forward(x)
+        oldest = self.bank.get_nowait() if self.bank.full() else 0
+        self.bank.put(y.detach().mean((0, 1)))
+        return y + oldest
+
+
+def model_with_a_bank(wrapper):
+    set_variable(2)
+    job = Job(wrapper)
+    model = job.wrap(MemoryBank)
+    with pytest.raises(seqsync.Error, match=r"a repeat .* other values .*test_offers.py:\d+"):
+        job.train(model, lambda x, _: error(model(x), x), steps=5)
+
+
+@thorough
+@pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
+def test_a_result_that_depends_on_a_queue_is_refused(launch, wrapper):
+    launch(model_with_a_bank, wrapper)
+
+
+class Pooling(Net):
+    def __init__(self):
+        super().__init__()
+        self.pool = queue.Queue()
+
+    def forward(self, x):
+        scratch = torch.empty(70_000) if self.pool.empty() else self.pool.get()
+        y = super().forward(x) * scratch.fill_(2).mean()
+        self.pool.put(scratch)
+        return y
+
+
+def model_with_a_pool_of_buffers(job):
+    model = job.wrap(Pooling)
+    job.train(model, lambda x, _: error(model(x), x), steps=5)
+    job.log.append(job.nets[0].pool.qsize())
+
+
+class Prefetching(Net):
+    """Has a thread prepare a value for the next call."""
+
+    def __init__(self):
+        super().__init__()
+        self.workers = ThreadPoolExecutor(1)
+        self.ready = queue.Queue()
+        self.ready.put(2.0)
+
+    def forward(self, x):
+        gain = self.ready.get(timeout=10)
+        y = super().forward(x) * gain
+        self.workers.submit(self.ready.put, gain)
+        return y
+
+
+def model_with_a_queue_for_its_thread(job):
+    model = job.wrap(Prefetching)
+    job.train(model, lambda x, _: error(model(x), x), steps=5)
+    job.nets[0].workers.shutdown()
+    job.log.append(job.nets[0].ready.qsize())
+
+
+@thorough
+def test_a_model_with_a_harmless_queue_is_split(launch):
+    cases = [(wrapper, model_with_a_pool_of_buffers) for wrapper in ("DDP", "FSDP2")]
+    launch(compare_all_lengths, [*cases, ("DDP", model_with_a_queue_for_its_thread)])
 
 
 @expecting(whole=True, warning="the hook on first.weight would see partial gradients")

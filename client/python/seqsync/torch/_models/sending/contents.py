@@ -14,7 +14,6 @@ import contextlib
 import enum
 import itertools
 import operator
-import queue
 import random
 import types
 from collections import OrderedDict, deque
@@ -69,7 +68,7 @@ class Key(enum.Enum):
 
 
 class Items(NamedTuple):
-    """Describes the change of a list, a deque, a queue or a set."""
+    """Describes the change of a list, a deque or a set."""
 
     are_appended: bool  # or else they replace all
     items: list[Any]
@@ -94,9 +93,6 @@ def read(x: Any) -> Any:
         return x.read()
     if isinstance(x, SEQUENCES):
         return list(x)
-    if isinstance(x, queue.Queue):
-        with x.mutex:
-            return list(x.queue)
     if isinstance(x, types.CellType):
         try:
             return {"value": x.cell_contents}
@@ -132,7 +128,7 @@ def write(x: Any, contents: Any) -> None:
     """Gives `x` the `contents` that `read` has returned for it or for one of its kind."""
     if is_opaque(x):
         _write_opaque(x, contents)
-    elif isinstance(x, (*SEQUENCES, queue.Queue)):
+    elif isinstance(x, SEQUENCES):
         apply(x, Items(False, contents))
     else:
         apply(x, edit_between(read(x), contents))
@@ -208,9 +204,6 @@ def values_of(edit: Edit) -> list[Any]:
 
 def apply(x: Any, edit: Edit) -> None:
     """Changes the container `x`, which may have changed in other ways meanwhile."""
-    if isinstance(x, queue.Queue):
-        _apply_to_queue(x, edit)
-        return
     if isinstance(edit, Items):
         if not edit.are_appended:
             x.clear()
@@ -227,15 +220,6 @@ def apply(x: Any, edit: Edit) -> None:
             _assign(x, key, value)
     if Key.ORDER in edit and isinstance(x, dict):
         _reorder(x, edit[Key.ORDER])
-
-
-def _apply_to_queue(x: queue.Queue[Any], edit: Edit) -> None:
-    """Also keeps the count of tasks right, which `task_done` and `join` rely on."""
-    with x.mutex:
-        size = len(x.queue)
-        apply(x.queue, edit)
-        x.unfinished_tasks += len(x.queue) - size
-        x.not_empty.notify_all()
 
 
 def _assign(x: Any, key: Any, value: object) -> None:

@@ -115,7 +115,7 @@ def _run_for_script(
     _count_calls(calls, models)
     del nodes
     due = [x for x in models if x.reducer.is_due]
-    wish = Wish(kwargs["accumulate_grad"], None, creates_graph, retains_graph, set(), {}, {})
+    wish = Wish(kwargs["accumulate_grad"], None, creates_graph, retains_graph, set(), {})
     _check(calls, models, inputs, wish)
     try:
         anchors = _tell_calls(calls, inputs, wish)

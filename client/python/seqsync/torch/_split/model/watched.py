@@ -30,7 +30,6 @@ from seqsync.torch._split.model.wrapped import VariableState, WrappedModel
 from seqsync.torch._split.reporting import sending
 from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.short.planner import TurnPlan
-from seqsync.torch._split.state.hook_edits import HookPlaces
 from seqsync.torch._split.state.large.lending import LargeCache
 from seqsync.torch._split.state.operands import Arithmetic
 from seqsync.torch._split.waiting import holding, offers, restarts
@@ -69,7 +68,6 @@ class WatchedModel(WrappedModel):
         self.arithmetic = Arithmetic()
         self.has_repeated = False  # a forward pass
         self.has_backward_code = False  # a split call has had a tensor's hook or a Function
-        self.hook_places = HookPlaces()
         self.has_large_attributes = False  # that a call leaves behind, such as attention maps
         self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
         self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`

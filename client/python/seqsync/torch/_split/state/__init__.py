@@ -7,8 +7,6 @@ The files:
     large/              lends large containers in chunks, and sends each chunk once
     borrowed.py         lends the large results of earlier calls only if a pass reads them
     other_threads.py    keeps what the script's other threads assign during a pass
-    queues.py           decides which queues are restored after a pass
-    hook_edits.py       follows what hooks change over several backward passes
     frozen.py           lends frozen weights that differ between the ranks
     weight_access.py    notices writes to the weights, and uses of their gradients
     operands.py         checks that all ranks have computed with the same values

@@ -47,8 +47,8 @@ _LIMIT_AFTER_CHOICES = 0.5  # some tokens may have taken other experts or codes
 _LEAST_OUTPUT_NORM = 0.1  # on GPUs; a loss near 0 may be the difference of large terms
 _LARGEST = 1e9  # the minimum of a dtype in a mask must not hide its other values
 _REMEDY = (
-    "pass that value to the model as an argument, or keep it in an attribute of a module. If it "
-    "comes from a queue.Queue, use a collections.deque instead"
+    "pass that value to the model as an argument, or keep it in an attribute of a module "
+    "that is not a Queue"
 )
 
 

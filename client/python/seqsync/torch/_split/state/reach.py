@@ -47,7 +47,7 @@ from seqsync.torch._models.sending import contents, objects
 from seqsync.torch._models.sending.contents import Names
 from seqsync.torch._models.sending.packing import SentLate
 from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable, is_scalar
-from seqsync.torch._split.state import other_threads, queues
+from seqsync.torch._split.state import other_threads
 from seqsync.torch._split.state.large import sizes
 
 Place = tuple[str, Any]  # the path of a table, and a key
@@ -96,8 +96,7 @@ class Reach:
         self.data: dict[Place, Any] = {}  # the other values that can be sent, likewise
         self.unsent: dict[str, Tensor] = {}  # the tensors that are too large to send, by path
         self.outlet: str | None = None  # describes a file or a queue, whose writes would last
-        self.queues: dict[str, queue.Queue[Any]] = {}  # whose items are saved, by path
-        self.has_queue = False  # which may not be restored; see queues.py
+        self.has_queue = False  # whose items are not saved, since any thread may change them
         self.unvisited: str | None = None  # the path at which the search has met its limit
         self.modules: list[nn.Module] = []
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
@@ -289,9 +288,7 @@ class Reach:
         if depth <= _OUTLET_DEPTH_MAX:
             self.outlet = self.outlet or _describe_outlet(path, x)
             self.has_queue |= issubclass(kind, _QUEUES)
-        if queues.can_be_saved(x):
-            self.queues[path] = x
-        elif objects.is_function(x):
+        if objects.is_function(x):
             self._add_function(path, x)
         elif issubclass(kind, contents.GENERATORS):
             self.objects[path] = x

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import pickle
-import threading
 import weakref
 import zlib
 from collections.abc import Iterator
@@ -35,7 +34,7 @@ from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, Swap, V
 from seqsync.torch._models.sending.values import stable_copy
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.tensor import Sharded
-from seqsync.torch._split.state import other_threads, queues, weight_access
+from seqsync.torch._split.state import other_threads, weight_access
 from seqsync.torch._split.state.large.lending import LargeCache, LargeState
 from seqsync.torch._split.state.reach import (
     LASTING,
@@ -100,8 +99,6 @@ class SavedState:
         reach.objects = {}  # some have a graph
         reach.unsent = {}
         self._add_weights(changing or set())
-        self.objects |= reach.queues
-        self._caller = threading.current_thread()
         self._snapshot = StateSnapshot(self.objects)
         self._paths = {id(x): path for path, x in self._snapshot.containers.items()}
         for path, x in self._snapshot.containers.items():
@@ -139,7 +136,6 @@ class SavedState:
 
     def restore(self) -> None:
         """Undoes what a failed call outside a turn has done to the saved objects."""
-        self._leave_alone(self._shared_queues())
         self._snapshot.load({}, changed=self._snapshot.changes())
         self.large.restore()
 
@@ -274,15 +270,12 @@ class SavedState:
         writes = {path: compat.write_count(x) for path, x in self._constants.items()}
         writes |= {path: compat.write_count(p) for path, p in self._weights.items()}
         view, large_view = self._divided(view)
-        # A backward pass needs the items that its forward pass has put into a queue.
-        self._leave_alone(self._shared_queues() - view.keys(), view)
         end: View = {}
         edits: Edits = {}
         assignments: list[other_threads.Assignment] = []
         has_failed = False
 
         def collect_edits(swap: Swap) -> None:
-            self._leave_alone(self._shared_queues() | self._queues_of_rank(), view, *swap)
             self._keep_assignments(assignments, view, swap)
             for path, edit in self._snapshot.edits(view, swap.end).items():
                 start = self._snapshot.contents_in(view, path)
@@ -306,29 +299,6 @@ class SavedState:
         """Returns `view` without the large containers and their entries, and the rest of it."""
         large = {path: x for path, x in view.items() if path in self.large.snapshot.saved}
         return {path: x for path, x in view.items() if path not in large}, large
-
-    def _shared_queues(self) -> set[str]:
-        """Returns the paths of all queues, if a thread that may use them has started meanwhile."""
-        paths = set(self._reach.queues)
-        return paths if paths and queues.may_be_shared(self._caller) else set()
-
-    def _queues_of_rank(self) -> set[str]:
-        """Returns the paths of the queues in which the running pass keeps this rank's own work."""
-        found = set()
-        for path, x in self._reach.queues.items():
-            beside = self.assigned_since_call(path.rpartition(".")[0]).values()
-            is_set_up = any(map(_is_own_work, beside))
-            if is_set_up or queues.is_working_memory(x, self._snapshot.saved[path]):
-                found.add(path)
-        return found
-
-    def _leave_alone(self, paths: set[str], *views: View) -> None:
-        """Stops restoring the queues at these `paths` in the passes of this call. See queues.py."""
-        for path in paths:
-            self._snapshot.containers.pop(path, None)
-        for path in self._reach.queues.keys() - self._snapshot.containers.keys():
-            for view in views:
-                view.pop(path, None)
 
     def _keep_assignments(
         self, assignments: list[other_threads.Assignment], view: View, swap: Swap
@@ -362,14 +332,6 @@ class SavedState:
         """Returns the script's container that gets the changes which a pass has made at `path`."""
         return self.objects.get(path, self.large.snapshot.containers.get(path))
 
-    def assigned_since_call(self, path: str) -> dict[Any, Any]:
-        """Returns the entries of the table at `path` that are newer than the call."""
-        saved = self._snapshot.saved.get(path)
-        if path not in self._snapshot.containers or not isinstance(saved, dict):
-            return {}
-        present = contents.read(self._snapshot.containers[path])
-        return {key: x for key, x in present.items() if saved.get(key, Key.ABSENT) is not x}
-
     def _without_own_work(
         self, path: str, start: Any, edit: Edit, swap: Swap, has_failed: bool
     ) -> Edit | None:
@@ -380,8 +342,6 @@ class SavedState:
             return _is_own_work(x) and not (has_failed and is_function_of_script(x))
 
         if isinstance(edit, contents.Items):
-            if path in self._reach.queues and edit.are_appended:
-                start = edit.dropped  # a queue may be too long to look at all of its items
             if not any(map(is_own, (*start, *edit.items))):
                 return edit if contents.is_change(edit) else None
             lasting: Edit = edit

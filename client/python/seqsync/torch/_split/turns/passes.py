@@ -22,6 +22,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.gpu.cudnn_plans import Choices
 from seqsync.torch._core.runtime import History
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.batch_loop.adapter import naming_owner
@@ -49,10 +50,8 @@ from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short import room
 from seqsync.torch._split.short.tokens import flags_of, samples_in, sizes_of
-from seqsync.torch._split.state import hook_edits
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers, LateWrite
 from seqsync.torch._split.state.operands import Operands
-from seqsync.torch._split.state.reach import Place
 from seqsync.torch._split.turns import writes
 from seqsync.torch._split.turns.request import Derivative, Request, containers_in
 from seqsync.torch._split.turns.threads import default_dtype, uncounted
@@ -68,7 +67,6 @@ class Graph(NamedTuple):
     taps: dict[int, GradientTap]  # of the results on which others depend, by their position
     watched: TurnTensors
     containers: dict[str, Any]  # among the arguments, by path, if a hook may fill them
-    is_freed: bool = False  # by a derivative
 
 
 class ForwardResult(NamedTuple):
@@ -109,8 +107,6 @@ class Passes:
         # It gets the number of a KV cache among the outputs and that cache, and gives a stand-in.
         self.replace_cache: Callable[[int, object], object] = lambda *_: UnaskedCache(None)
         self.large: Deliveries | None = None  # the outputs of the first forward pass
-        self.changed_by_hooks: set[Place] = set()  # in the latest backward pass
-        self._changed_in_forward: set[Place] = set()  # and so again by a checkpoint
         self._transfers = LateTransfers(self._group, owner)
         self._graph: Graph | None = None
         self._graph_version = model.failures.graph_version
@@ -291,24 +287,13 @@ class Passes:
         del value
         watched = results.watched
         changed: Writes = {}
-        self._changed_in_forward = hook_edits.changed_places(edits, {})
-        of_forward = hook_edits.ForwardEdits(edits if derivatives else {})
-        has_graph = True
         for part in derivatives:
-            derivative = part.unpack()
-            is_repeat = self.large is not None or part is not derivatives[-1]
-            # A repeat needs the graph, since the script uses a tensor that a hook has stored.
-            has_graph = derivative.create_graph or is_repeat
             watch = _Copies(containers, ())
-            buffers = request.state.to_keep(end)
-            # With a graph, the derivative's own backward pass updates the owner's buffers.
-            installed = request.state.installed(end, with_opaque=has_graph or not self.is_own)
-            with installed as (end, edits), watched.watching(self.is_own) as by_hooks:
-                self.apply(derivative.present)
-                found = self._differentiate(results, leaves, derivative, has_graph)
-            end = buffers | end
-            self._note_hooks(edits, derivative.present)
-            edits = of_forward.without_repeats(edits | watch.edits(), derivative.create_graph)
+            installed = request.state.installed(end)
+            with installed as (_, edits), watched.watching(self.is_own) as by_hooks:
+                derivative = part.unpack()
+                found = self._differentiate(results, leaves, derivative)
+            edits = _edits_for_script(edits | watch.edits(), derivative)
             results = Results(self._group, found, edits, owner=self.owner)
             changed |= watched.hidden_writes() | self._on_owner(by_hooks)
 
@@ -317,8 +302,6 @@ class Passes:
         may_have_hooks = log.has_tensor_hooks or (request.has_gradients and not self.is_split)
         request.may_fill_arguments |= may_have_hooks and self.is_own
         self._keep_graph(results, leaves, end, watched, containers if may_have_hooks else {})
-        if not has_graph and self._graph:
-            self._graph = self._graph._replace(is_freed=True)
         kept = request.state.to_keep(end)
         passed_on = borrowed.passed_on(results.tensors)
         tensors = self._hand_over(results)
@@ -402,7 +385,7 @@ class Passes:
             request.unused |= request.state.weights.keep_only(log.weights)
 
     def _differentiate(
-        self, results: Results, leaves: list[Tensor], derivative: Derivative, retain_graph: bool
+        self, results: Results, leaves: list[Tensor], derivative: Derivative
     ) -> Grads:
         """Returns the gradients that the script has asked for with `torch.autograd.grad`."""
         used = [
@@ -417,7 +400,6 @@ class Passes:
                 [x for x, _ in used],
                 wanted,
                 [grad for _, grad in used],
-                retain_graph=retain_graph,
                 create_graph=derivative.create_graph,
                 allow_unused=True,
             )
@@ -457,7 +439,6 @@ class Passes:
             return
         runs_backward |= any(flag for (flag,) in self._group.numbers(self._has_hooks()))
         runs_backward &= self._request.has_gradients  # a leaf among the outputs may still need one
-        runs_backward &= not graph.is_freed
         if runs_backward and graph.outputs.handles and not self._model.communicates:
             with (
                 self._in_backward(),
@@ -505,8 +486,7 @@ class Passes:
         The owner's arguments count, except for `is_last`. `only` has the positions of the weights
         that get a gradient, if the script has named them.
         """
-        is_freed = self._graph is not None and self._graph.is_freed
-        if is_freed or self._graph_version != self._model.failures.graph_version:
+        if self._graph_version != self._model.failures.graph_version:
             self._graph = None
             self.check()
         if self._graph is None:
@@ -516,10 +496,8 @@ class Passes:
         self.free_shards()
         request = self._request
         device = request.stream_device
-        present = self._model.hook_places.changes_since(request.state) if self.is_own else {}
-        sent = present if self.is_split else {}
-        own = only, random_states, torch.get_default_dtype(), request.inner_outputs.retained(), sent
-        grads, (only, random_states, dtype, retained, sent) = self._share(grads, graph, own)
+        own = only, random_states, torch.get_default_dtype(), request.inner_outputs.retained()
+        grads, (only, random_states, dtype, retained) = self._share(grads, graph, own)
         for position in retained:
             graph.taps[position](functools.partial(self._retain, position))
         loss = graph.outputs.loss(self._scaled(grads, graph))
@@ -530,7 +508,6 @@ class Passes:
         arguments = _Copies(graph.containers, ())
         with self._in_backward(dtype), self._keeping_gradients():
             with installed as (_, edits), self._dividing(graph.leaves):
-                self.apply(present if self.is_own else sent)
                 streams.set_states(device, random_states)
                 with (
                     graph.watched.watching(self.is_own) as changed,
@@ -543,15 +520,9 @@ class Passes:
             changed = self._on_owner(changed)
         if self.is_own:
             self.apply(results.unpack(tensors)[1])
-            self._note_hooks(edits, present)
         self.check()
         sums = self._sum_of_gradients(graph.leaves)
         return sums, random_states, graph.watched.hidden_writes() | changed
-
-    def _note_hooks(self, edits: Edits, given: Edits) -> None:
-        """Notes what a backward pass has changed, apart from what a checkpoint would repeat."""
-        self.changed_by_hooks = hook_edits.changed_places(edits, given) - self._changed_in_forward
-        self._model.hook_places.add(edits, self._changed_in_forward)
 
     def _send(self, value: object, edits: Edits) -> tuple[Results, list[Tensor]]:
         """Returns results and their tensors, which the owner can unpack without the others."""
@@ -697,6 +668,21 @@ class _Copies:
 
     def written(self) -> list[int]:
         return [i for i, x in enumerate(self._tensors) if compat.write_count(x) != self._writes[i]]
+
+
+def _edits_for_script(edits: Edits, derivative: Derivative) -> Edits:
+    """Selects what the script gets of the changes during a derivative.
+
+    The graph of a tensor that a checkpoint has recomputed is gone. With `create_graph`, the hooks
+    run again in the derivative's own backward pass, which then makes their changes.
+    """
+    if derivative.create_graph:
+        return {}
+    return {
+        path: edit
+        for path, edit in edits.items()
+        if not any(x.requires_grad for x in tensors_of(contents.values_of(edit)).values())
+    }
 
 
 def _counting_writes() -> contextlib.AbstractContextManager[object]:

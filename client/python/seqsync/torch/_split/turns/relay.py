@@ -41,8 +41,6 @@ from seqsync.torch._split.outputs.backward_writes import ScriptTensors
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.planner import TurnPlan
-from seqsync.torch._split.state import hook_edits
-from seqsync.torch._split.state.reach import Place
 from seqsync.torch._split.turns import heap, other_draws, threads
 from seqsync.torch._split.turns.passes import ForwardResult, Passes
 from seqsync.torch._split.turns.request import Derivative, Request
@@ -64,7 +62,6 @@ class Wish(NamedTuple):
     retains_graph: bool
     unfinished: set[CallInTurns]  # the model's calls in this pass
     found: dict[int, Tensor]  # the gradients that `torch.autograd.grad` returns, by a weight's id
-    changed: dict[ScriptTensors, set[Place]]  # by hooks, for each call with its derivatives
 
 
 class CallInTurns:
@@ -133,10 +130,6 @@ class CallInTurns:
     @property
     def inner_outputs(self) -> InnerOutputs:
         return self._request.inner_outputs
-
-    @property
-    def _has_groups(self) -> bool:
-        return self.model.has_several_groups or self.is_in_smaller_group
 
     @property
     def _is_relayed(self) -> bool:
@@ -280,7 +273,8 @@ class CallInTurns:
         self._due.append(turn)
         self.state.obstacle = None
         # Stopping a pass ends the job. Its collectives can instead run, if all ranks are in it.
-        self.state.runs_collectives = is_first and turn.is_split and not self._has_groups
+        has_groups = self.model.has_several_groups or self.is_in_smaller_group
+        self.state.runs_collectives = is_first and turn.is_split and not has_groups
         is_timed = turn.is_own and turn.is_split and not self.state.offer
         with self.model.replays.holds.timing_forward() if is_timed else contextlib.nullcontext():
             outcome = turn.forward()
@@ -584,26 +578,19 @@ class CallInTurns:
         if turn.is_own:
             self._input_grads, self._own_streams, writes = outcome
             self._script_tensors.repeat(writes, self._line)
-            self._check_hooks(turn)
         del outcome  # whose tensors may have shards
         turn.free_shards()
         heap.trim(self._request.device)
         if self._unstarted and (not self.model.has_repeated or self._must_check_queue(turn)):
             self._repeat_once(turn)
 
-    def _check_hooks(self, turn: Passes) -> None:
-        """Reports a hook that records parts of one gradient. See hook_edits.py."""
-        assert self.wish
-        earlier = self.wish.changed.setdefault(self._script_tensors, set())
-        hook_edits.check_partial_records(earlier & turn.changed_by_hooks, self._line)
-        earlier |= turn.changed_by_hooks
-
     def _must_check_queue(self, turn: Passes) -> bool:
         """Returns whether to repeat a turn of a model with a queue, in its calls 1, 4, 9 and so on.
 
-        Not every queue is restored, and a bank of features may be used only once it is full.
+        A bank of features may affect the results only once it is full.
         """
-        if self._has_groups and self.model.communicates:  # another group may have no queue
+        has_groups = self.model.has_several_groups or self.is_in_smaller_group
+        if has_groups and self.model.communicates:  # another group may have no queue
             return False
         is_square = math.isqrt(self._number) ** 2 == self._number
         return self._request.has_queue and is_square and turn is self._turns[0]
@@ -645,8 +632,7 @@ class CallInTurns:
         holding.release("torch.autograd.grad")
         weights = wish.weights or {}
         inputs = len(self._request.differentiable)
-        present = self.model.hook_places.changes_since(self._request.state)
-        derivative = Derivative(grads, list(weights), inputs, wish.creates_graph, present)
+        derivative = Derivative(grads, list(weights), inputs, wish.creates_graph)
         request = self._request.with_derivative(derivative)
         if self.is_optional and not self._do_all_differentiate():
             self._check_repeatable_whole("other ranks do not call torch.autograd.grad")

@@ -50,7 +50,6 @@ class Derivative(NamedTuple):
     weights: list[int]  # the positions of those that are wanted, besides all inputs
     inputs: int  # their number
     create_graph: bool
-    present: snapshot.Edits  # the values that hooks have changed since the call
 
 
 def pack_arguments(inputs: Inputs, device: torch.device) -> Packed:
