@@ -357,6 +357,37 @@ def test_backward_hooks_fill_an_argument(launch):
     launch(*on_ddp(*loops, derivative_through_a_checkpoint))
 
 
+class Critic(Net):
+    """Updates its buffers outside its checkpoint, as the manual advises."""
+
+    def __init__(self):
+        super().__init__()
+        self.norm = nn.BatchNorm1d(WIDTH)
+        self.head = nn.utils.spectral_norm(nn.Linear(WIDTH, WIDTH))
+
+    def forward(self, x):
+        h = checkpoint(self.blocks[0], x, use_reentrant=False)
+        h = self.blocks[1](self.norm(h.tanh().mT).mT)
+        return self.head(h).square().mean()
+
+
+def buffers_beside_a_derivative(job):
+    model = job.wrap(Critic, broadcast_buffers=False)
+    for _ in range(2):
+        x = job.batch().requires_grad_()
+        loss = model(x) + model(job.batch())
+        note(job, *torch.autograd.grad(loss, x, retain_graph=True))
+        loss.backward()
+        job.step(model)
+        for buffer in model.buffers():
+            note(job, buffer.float())
+
+
+@thorough
+def test_buffers_outside_checkpoints_get_all_their_updates(launch):
+    launch(*on_ddp(buffers_beside_a_derivative))
+
+
 def write_before_a_hook():
     set_variable(2)
     job = Job("DDP")
