@@ -91,6 +91,7 @@ FOREIGN = {
     "_launching.supervisor": "_exit",
     "run": "_exit",
     "compare": "_asdict _replace",
+    "compare.probe._buffers": "_non_persistent_buffers_set",
     "compare.probe._graphs": "_input_metadata _raw_saved_tensors",  # it cannot import `compat`
     "compare.probe._names": "_hp_mapping",
     "compare.probe._writes": "_exit",

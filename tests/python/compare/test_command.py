@@ -170,6 +170,15 @@ def test_other_ways_to_train_are_the_same(compare, place, kind):
 
 @pytest.mark.slow
 @pytest.mark.thorough
+@pytest.mark.parametrize("kind", ["ddp", "fsdp", "zero"])
+def test_statistics_that_no_gradient_shows_are_compared(compare, kind):
+    compare(kind, "norm", status=0)
+    output = compare(kind, "norm", "momentum", status=1)
+    assert re.search(r"DIFFERENT: the value of running_mean, running_var in model.\d.norm", output)
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
 def test_other_dropout_masks_lead_to_runs_without_dropout(compare, place):
     assert "This is with dropout turned off" in compare("dropout", status=0)
     report = report_in(place)

@@ -1,5 +1,6 @@
 """The probe of seqsync-compare records the steps of a rank, here without the command."""
 
+import math
 import os
 import sys
 import types
@@ -53,6 +54,20 @@ def test_a_step_has_its_batch_and_its_norm(record):
 
     rank, norms = record(script)
     assert [(step.batches, *step.norms) for step in rank.steps] == [(1, x) for x in norms]
+
+
+def test_a_step_has_the_saved_buffers_of_the_trained_model(record):
+    def script():
+        model = nn.Sequential(nn.Linear(4, 4), nn.Unflatten(1, (1, 4)), nn.BatchNorm1d(1))
+        model.register_buffer("cache", torch.ones(3), persistent=False)
+        model[0].register_buffer("offloaded", torch.ones(3, device="meta"))
+        model[1].register_buffer("edges", torch.eye(3).to_sparse())
+        train(model)
+
+    rank, _ = record(script)
+    counter = "num_batches_tracked in model.2"
+    assert rank.steps[0].buffers.keys() == {counter, "running_mean, running_var in model.2"}
+    assert [math.hypot(*step.buffers[counter]) for step in rank.steps] == [1, 2, 3]
 
 
 def test_a_weight_that_was_frozen_in_the_first_update_is_named():

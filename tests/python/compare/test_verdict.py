@@ -107,6 +107,35 @@ def test_verdicts(of_split, of_second, outcome, text):
     assert "/" not in json.dumps(report.as_json(verdict, runs, "2"), allow_nan=False)
 
 
+def buffer(*values):
+    def change(run):
+        for step, value in zip(run.ranks[0].steps, values, strict=True):
+            step.buffers = {} if value is None else {"mean": [value]}
+
+    return change
+
+
+BUFFERS = {  # the values in the plain, the split and the second plain run
+    "rounding": ((1, 2, 3), (1, 2, 3.0001), (1, 2, 3), SAME),
+    "lost update": ((1, 2, 3), (1, 2, 2), (1, 2, 3), DIFFERENT),
+    "no updates": ((1, 2, 3), (1, 1, 1), (1, 2, 3), DIFFERENT),
+    "extra updates": ((1, 1, 1), (1, 2, 3), (1, 1, 1), DIFFERENT),
+    "late buffer": ((None, 2, 3), (None, 2, 4), (None, 2, 3), DIFFERENT),
+    "becomes NaN": ((1, 2, 3), (1, 2, math.nan), (1, 2, 3), DIFFERENT),
+    "noise": ((1, 2, 3), (1, 2, 3.1), (1, 2, 2.9), SAME),
+    "uninitialized": ((0, 0, 0), (7, 7, 7), (0, 0, 0), SAME),
+    "uninitialized NaN": ((0, 0, 0), [math.nan] * 3, (0, 0, 0), SAME),
+}
+
+
+@pytest.mark.parametrize("case", BUFFERS)
+def test_verdicts_on_buffers(case):
+    *values, outcome = BUFFERS[case]
+    verdict = judge(*(run(buffer(*x)) for x in values))
+    assert verdict.kind is outcome
+    assert ("the value of mean differs" in verdict.reason) == (outcome is DIFFERENT)
+
+
 def test_bfloat16_may_round_more_but_not_hide_a_scale():
     plain = run(precision="bfloat16")
     assert judge(plain, run(noise(0.03))).kind is SAME

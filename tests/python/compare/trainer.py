@@ -36,8 +36,13 @@ class Layer(nn.Module):
         super().__init__()
         self.qkv = nn.Linear(WIDTH, 3 * WIDTH)
         self.out = nn.Linear(WIDTH, WIDTH)
+        if "norm" in OPTIONS:
+            momentum = 0.2 if is_planted("momentum") else 0.1
+            self.norm = nn.BatchNorm1d(WIDTH, momentum=momentum)
 
     def forward(self, x):
+        if "norm" in OPTIONS:
+            x = self.norm(x.mT).mT
         q, k, v = self.qkv(x).unflatten(-1, (3, 4, -1)).permute(2, 0, 3, 1, 4)
         dropout = 0.2 if "dropout" in OPTIONS else 0
         mixed = F.scaled_dot_product_attention(q, k, v, dropout_p=dropout)

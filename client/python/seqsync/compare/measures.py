@@ -7,7 +7,7 @@ import statistics
 from dataclasses import dataclass
 
 from seqsync._messages import format_size
-from seqsync.compare.records import AutoChoices, Projection, SplitModel
+from seqsync.compare.records import AutoChoices, Projection, SplitModel, StepOfRank
 from seqsync.compare.runs import CommandRun
 
 PRECISIONS = "bfloat16", "float16", "tf32", "float32"  # from the lowest
@@ -61,6 +61,29 @@ def difference(reference: Projection, other: Projection) -> float:
     if not math.isfinite(distance) or (distance and not norm):
         return math.inf
     return distance / norm if norm else 0.0
+
+
+def buffer_differences(plain: CommandRun, other: CommandRun, index: int) -> dict[str, float]:
+    """Returns the greatest difference of any rank in one step, for each group of buffers.
+
+    It leaves out buffers that neither run changes, since they may be uninitialized memory.
+    """
+    found: dict[str, float] = {}
+    for rank in plain.ranks.keys() & other.ranks.keys():
+        runs = [run.ranks[rank].steps for run in (plain, other)]
+        if index >= min(map(len, runs)):
+            continue
+        expected, actual = (steps[index].buffers for steps in runs)
+        for name in sorted(expected.keys() & actual.keys()):
+            size = difference(expected[name], actual[name])
+            if size > found.get(name, 0) and any(_changes(name, steps) for steps in runs):
+                found[name] = size
+    return found
+
+
+def _changes(name: str, steps: list[StepOfRank]) -> bool:
+    first, *later = (step.buffers[name] for step in steps if name in step.buffers)
+    return any(difference(first, x) > 0 for x in later)
 
 
 def common_factor(reference: Projection, other: Projection) -> tuple[float, float]:

@@ -44,6 +44,7 @@ class StepOfRank:
     gradient: Projection = field(default_factory=list)
     change: Projection = field(default_factory=list)
     seconds: float = 0  # since the end of the previous step, without the probe's own
+    buffers: dict[str, Projection] = field(default_factory=dict)  # see probe/_buffers.py
 
 
 @dataclass

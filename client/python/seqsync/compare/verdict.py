@@ -231,7 +231,6 @@ class _Judge:
         self._noise = _tensors.TensorComparison(plain, second or plain)
         self._precision = measures.rounding_precision(plain, split)
         self._has_other_masks = measures.has_other_masks(split)
-        self._drift = 0.0  # the differences of the earlier steps' changes
 
     def findings(self) -> Iterator[RunVerdict]:
         """Yields the causes before their effects."""
@@ -242,12 +241,18 @@ class _Judge:
             yield finding
             return
         yield from self._schedule()
+        drift = 0.0  # the differences of the earlier steps' changes
         steps = zip(self._plain, self._split, self._second, strict=False)
         for number, (plain, split, second) in enumerate(steps, 1):
+            # Once the weights differ, so do the gradients and the buffers.
+            limit = ROUNDING[self._precision] + drift
+            drift += difference(plain.change, split.change)
             finding = self._samples(number, plain, split, second)
-            if finding := finding or self._numbers(number, plain, split, second):
+            if finding := finding or self._numbers(number, limit, plain, split, second):
                 yield finding
                 return
+            if finding := self._worst_buffer(number, limit):
+                yield finding
 
     def _start(self) -> RunVerdict | None:
         plain, split, second = self._runs
@@ -309,11 +314,8 @@ class _Judge:
         return _different(f"step {number} has other samples in the split run")
 
     def _numbers(
-        self, number: int, plain: StepOfRun, split: StepOfRun, second: StepOfRun
+        self, number: int, limit: float, plain: StepOfRun, split: StepOfRun, second: StepOfRun
     ) -> RunVerdict | None:
-        # Once the weights differ, so do the gradients.
-        limit = ROUNDING[self._precision] + self._drift
-        self._drift += difference(plain.change, split.change)
         finding = None
         for aspect in _aspects(number, limit, plain, split, second):
             finding = finding or self._within(aspect)
@@ -339,12 +341,29 @@ class _Judge:
         others = f"; {len(found)} tensors have such a fault" if len(found) > 1 else ""
         return _different(f"the gradient of {name} is {size}{others}")
 
-    def _worst_tensor(self, number: int, limit_of_all: float) -> RunVerdict | None:
-        limit = _TENSOR_FACTOR * limit_of_all
+    def _worst_tensor(self, number: int, limit: float) -> RunVerdict | None:
+        differences = self._tensors.differences(number - 1)
         noise = self._noise.differences(number - 1)
+        return self._worst("gradient", number, limit, differences, noise)
+
+    def _worst_buffer(self, number: int, limit: float) -> RunVerdict | None:
+        plain, split, second = self._runs
+        differences = measures.buffer_differences(plain, split, number - 1)
+        noise = measures.buffer_differences(plain, second, number - 1)
+        return self._worst("value", number, limit, differences, noise)
+
+    def _worst(
+        self,
+        what: str,
+        number: int,
+        limit_of_all: float,
+        differences: dict[str, float],
+        noise: dict[str, float],
+    ) -> RunVerdict | None:
+        limit = _TENSOR_FACTOR * limit_of_all
         beyond = {
             name: found
-            for name, found in self._tensors.differences(number - 1).items()
+            for name, found in differences.items()
             if found > min(max(limit, _NOISE_FACTOR * noise.get(name, 0)), _TENSOR_MAX)
         }
         if not beyond:
@@ -352,7 +371,7 @@ class _Judge:
         if self._has_other_masks:
             return self._other_masks()
         name = max(beyond, key=beyond.__getitem__)
-        text = f"the gradient of {name} differs by {beyond[name]:.2g} of its norm in step {number}"
+        text = f"the {what} of {name} differs by {beyond[name]:.2g} of its norm in step {number}"
         if beyond[name] <= _FAULT_FACTOR * _NOISE_FACTOR * noise.get(name, 0):
             return _undecided(f"{text}, but by {noise[name]:.2g} between two plain runs too")
         # In fewer bits, rounding can send a token to another expert, and so change a whole tensor.

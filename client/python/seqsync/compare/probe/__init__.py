@@ -9,6 +9,7 @@ imports `seqsync.torch`.
     facts.py       precision, versions, and what seqsync has split
     _fits.py       which calls fit whole; it forces their turns under `auto`
     _names.py      the name of each tensor of an optimizer
+    _buffers.py    the buffers of the trained models
     _graphs.py     the types and weights in the autograd graphs
     _memory.py     the peak of memory, and when it is reached
     _dropout.py    turns dropout off, if the command asks for that

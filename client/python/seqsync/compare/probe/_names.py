@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
+import weakref
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -23,15 +24,21 @@ class _Piece(NamedTuple):
     elements: int
 
 
+class _Place(NamedTuple):
+    name: str
+    model: weakref.ref[nn.Module]
+
+
 class TensorNames:
     def __init__(self) -> None:
         self.engine: Any = None  # of DeepSpeed, during its step
-        self._names: dict[int, str] = {}  # by `id`, so that no weight is kept alive
+        self._places: dict[int, _Place | None] = {}  # by `id`, so that no weight is kept alive
+        self._models: dict[int, weakref.ref[nn.Module]] = {}  # in the order of their first steps
         self._namesakes: dict[str, list[int]] = defaultdict(list)  # in several trained models
 
     def gradients(self, trained: list[Tensor]) -> Iterator[Gradient]:
-        if unknown := {id(x): "" for x in trained if id(x) not in self._names}:
-            self._names = unknown | _names_in_process() | self._names
+        if unknown := {id(x): None for x in trained if id(x) not in self._places}:
+            self._places = unknown | _places_in_process() | self._places
         for index, tensor in enumerate(trained):
             gradient = tensor.grad
             pieces = list(_pieces_of(tensor, self.engine)) if self.engine else []
@@ -42,9 +49,20 @@ class TensorNames:
                 local = tensor.to_local() if hasattr(tensor, "to_local") else tensor
                 yield Gradient(self._name(tensor, index), local.numel(), gradient)
 
+    def layers(self) -> Iterator[tuple[str, nn.Module]]:
+        """Yields the modules of all models that `gradients` has seen, with their names."""
+        for number, reference in enumerate(self._models.values(), 1):
+            if (model := reference()) is None:
+                continue
+            root = f"model{number}" if number > 1 else "model"
+            for path, layer in nn.Module.named_modules(model):
+                yield f"{root}.{_unwrapped(path + '.')}".rstrip("."), layer
+
     def _name(self, weight: Tensor, index: int) -> str:
-        if not (name := self._names.get(id(weight))):
+        if not (place := self._places.get(id(weight))):
             return f"tensor {index + 1} of the optimizer"
+        name, model = place
+        self._models[id(model)] = model
         namesakes = self._namesakes[name]
         if id(weight) not in namesakes:
             namesakes.append(id(weight))
@@ -52,7 +70,7 @@ class TensorNames:
         return f"model{number}.{name}" if number > 1 else name
 
 
-def _names_in_process() -> dict[int, str]:
+def _places_in_process() -> dict[int, _Place | None]:
     """Searches all modules, since an optimizer does not know to which ones its tensors belong.
 
     It misses a script's own copies of weights, and modules that `gc.freeze()` hides. Those
@@ -63,10 +81,10 @@ def _names_in_process() -> dict[int, str]:
     modules = [x for x in objects if issubclass(type(x), nn.Module)]
     modules = [x for x in modules if "training" in vars(x)]  # Others have failed in `__init__`.
     inner = {id(child) for module in modules for child in nn.Module.children(module)}
-    models = [dict(_weights_in(x)) for x in modules if id(x) not in inner]
+    models = [_places_in(x) for x in modules if id(x) not in inner]
     models.sort(key=len)  # A shared weight gets its name in the largest model.
-    names = {id(weight): name for weights in models for name, weight in weights.items()}
-    return {copy: names.get(id(weight), "") for copy, weight in _master_copies(objects)} | names
+    places = {weight: place for model in models for weight, place in model.items()}
+    return {copy: places.get(id(weight)) for copy, weight in _master_copies(objects)} | places
 
 
 def _master_copies(objects: list[Any]) -> Iterator[tuple[int, Tensor]]:
@@ -77,11 +95,17 @@ def _master_copies(objects: list[Any]) -> Iterator[tuple[int, Tensor]]:
                 yield from (getattr(x, "get_master_to_working_map", dict)() or {}).items()
 
 
-def _weights_in(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    for name, weight in nn.Module.named_parameters(model):
-        if weight.requires_grad:
-            plain = name.replace("_fsdp_wrapped_module.", "")
-            yield plain.removeprefix("module."), weight  # as DDP and DeepSpeed call their model
+def _places_in(model: nn.Module) -> dict[int, _Place]:
+    return {
+        id(weight): _Place(_unwrapped(name), weakref.ref(model))
+        for name, weight in nn.Module.named_parameters(model)
+        if weight.requires_grad
+    }
+
+
+def _unwrapped(name: str) -> str:
+    plain = name.replace("_fsdp_wrapped_module.", "")
+    return plain.removeprefix("module.")  # as DDP and DeepSpeed call their model
 
 
 def _pieces_of(flat: Tensor, engine: Any) -> Iterator[_Piece]:

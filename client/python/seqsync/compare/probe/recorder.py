@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from seqsync import _patches
 from seqsync._patching import after_import, patched
 from seqsync.compare.probe import _memory, facts
+from seqsync.compare.probe._buffers import project_buffers
 from seqsync.compare.probe._fits import FitWatch
 from seqsync.compare.probe._graphs import Graphs
 from seqsync.compare.probe._names import TensorNames
@@ -290,6 +291,8 @@ class StepRecorder:
             change = project(before.trained, self._updates) - before.weights
             update = Update(record.rank, len(record.steps) - 1, step.updates)
             gradient.write(self._request.folder, update)
+            if not step.updates:  # a script may have an optimizer for each weight
+                step.buffers = project_buffers(self._names.layers())
             step.updates += 1
             step.learning_rates = list(dict.fromkeys(step.learning_rates + before.learning_rates))
             step.norms += self._norms
