@@ -174,7 +174,7 @@ def test_other_ways_to_train_are_the_same(compare, place, kind):
 def test_statistics_that_no_gradient_shows_are_compared(compare, kind):
     compare(kind, "norm", status=0)
     output = compare(kind, "norm", "momentum", status=1)
-    assert re.search(r"DIFFERENT: the value of running_mean, running_var in model.\d.norm", output)
+    assert re.search(r"DIFFERENT: the value of model.\d.norm.running_mean and", output)
 
 
 @pytest.mark.slow

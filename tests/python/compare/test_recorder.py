@@ -62,12 +62,16 @@ def test_a_step_has_the_saved_buffers_of_the_trained_model(record):
         model.register_buffer("cache", torch.ones(3), persistent=False)
         model[0].register_buffer("offloaded", torch.ones(3, device="meta"))
         model[1].register_buffer("edges", torch.eye(3).to_sparse())
+        model[1].register_buffer("phases", torch.ones(3, dtype=torch.complex64).conj())
+        model[1].register_buffer("freed", torch.ones(3))
+        model[1].freed.untyped_storage().resize_(0)
         train(model)
 
     rank, _ = record(script)
-    counter = "num_batches_tracked in model.2"
-    assert rank.steps[0].buffers.keys() == {counter, "running_mean, running_var in model.2"}
-    assert [math.hypot(*step.buffers[counter]) for step in rank.steps] == [1, 2, 3]
+    counter = "model.2.num_batches_tracked"
+    groups = list(map(list, rank.steps[0].buffers.values()))
+    assert groups == [["model.2.running_mean", "model.2.running_var"], [counter]]
+    assert [math.hypot(*step.buffers[counter][counter]) for step in rank.steps] == [1, 2, 3]
 
 
 def test_a_weight_that_was_frozen_in_the_first_update_is_named():

@@ -110,13 +110,15 @@ def test_verdicts(of_split, of_second, outcome, text):
 def buffer(*values):
     def change(run):
         for step, value in zip(run.ranks[0].steps, values, strict=True):
-            step.buffers = {} if value is None else {"mean": [value]}
+            if value is not None:
+                step.buffers = {"layer": {"mean": [value], "bias": [1e4], "mask": [math.nan]}}
 
     return change
 
 
 BUFFERS = {  # the values in the plain, the split and the second plain run
     "rounding": ((1, 2, 3), (1, 2, 3.0001), (1, 2, 3), SAME),
+    "near zero": ((1e-8, 2e-8, 0), (-1e-8, 0, 1e-8), (1e-8, 2e-8, 0), SAME),
     "lost update": ((1, 2, 3), (1, 2, 2), (1, 2, 3), DIFFERENT),
     "no updates": ((1, 2, 3), (1, 1, 1), (1, 2, 3), DIFFERENT),
     "extra updates": ((1, 1, 1), (1, 2, 3), (1, 1, 1), DIFFERENT),
@@ -134,6 +136,12 @@ def test_verdicts_on_buffers(case):
     verdict = judge(*(run(buffer(*x)) for x in values))
     assert verdict.kind is outcome
     assert ("the value of mean differs" in verdict.reason) == (outcome is DIFFERENT)
+
+
+def test_one_step_cannot_show_which_buffers_change():
+    short = run(buffer(1, 2, 3))
+    del short.ranks[0].steps[1:]
+    assert "the buffers needs at least 2 steps" in judge(short, short).reason
 
 
 def test_bfloat16_may_round_more_but_not_hide_a_scale():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from seqsync._messages import format_size
@@ -11,6 +12,7 @@ from seqsync.compare.records import AutoChoices, Projection, SplitModel, StepOfR
 from seqsync.compare.runs import CommandRun
 
 PRECISIONS = "bfloat16", "float16", "tf32", "float32"  # from the lowest
+_BUFFER_NORM_MIN = 0.01  # the mean of normalized features consists only of rounding errors
 size_text = format_size
 
 
@@ -50,13 +52,14 @@ def steps_of(run: CommandRun) -> list[StepOfRun]:
     return steps
 
 
-def difference(reference: Projection, other: Projection) -> float:
+def difference(reference: Projection, other: Projection, least_norm: float = 0) -> float:
     """Returns the norm of the difference over that of `reference`. It is NaN if that is."""
     if len(reference) != len(other):
         return math.inf
     norm = math.hypot(*reference)
     if not math.isfinite(norm):
         return math.nan
+    norm = max(norm, least_norm)
     distance = math.dist(reference, other)
     if not math.isfinite(distance) or (distance and not norm):
         return math.inf
@@ -66,24 +69,32 @@ def difference(reference: Projection, other: Projection) -> float:
 def buffer_differences(plain: CommandRun, other: CommandRun, index: int) -> dict[str, float]:
     """Returns the greatest difference of any rank in one step, for each group of buffers.
 
-    It leaves out buffers that neither run changes, since they may be uninitialized memory.
+    It leaves out buffers that neither run changes, such as masks and uninitialized memory.
     """
     found: dict[str, float] = {}
     for rank in plain.ranks.keys() & other.ranks.keys():
         runs = [run.ranks[rank].steps for run in (plain, other)]
         if index >= min(map(len, runs)):
             continue
-        expected, actual = (steps[index].buffers for steps in runs)
-        for name in sorted(expected.keys() & actual.keys()):
-            size = difference(expected[name], actual[name])
-            if size > found.get(name, 0) and any(_changes(name, steps) for steps in runs):
-                found[name] = size
+        for group, expected in runs[0][index].buffers.items():
+            actual = runs[1][index].buffers.get(group, {})
+            changing = set().union(*(_changing_buffers(steps, group) for steps in runs))
+            names = sorted(changing & expected.keys() & actual.keys())
+            reference = [value for name in names for value in expected[name]]
+            values = [value for name in names for value in actual[name]]
+            size = difference(reference, values, _BUFFER_NORM_MIN)
+            label = " and ".join(names)
+            if size > found.get(label, 0):
+                found[label] = size
     return found
 
 
-def _changes(name: str, steps: list[StepOfRank]) -> bool:
-    first, *later = (step.buffers[name] for step in steps if name in step.buffers)
-    return any(difference(first, x) > 0 for x in later)
+def _changing_buffers(steps: list[StepOfRank], group: str) -> Iterator[str]:
+    first: dict[str, Projection] = {}
+    for step in steps:
+        for name, values in step.buffers.get(group, {}).items():
+            if difference(first.setdefault(name, values), values) > 0:
+                yield name
 
 
 def common_factor(reference: Projection, other: Projection) -> tuple[float, float]:

@@ -15,6 +15,7 @@ REQUEST_VARIABLE = "_SEQSYNC_COMPARE"  # seqsync.pth has this name too
 PROBE_MARK = "has-probe"  # a file, which says that some process of the run is being watched
 
 Projection = list[float]  # of many tensors; see probe/projection.py
+Buffers = dict[str, dict[str, Projection]]  # by group and name; see probe/_buffers.py
 
 
 class ProbeRequest(NamedTuple):
@@ -44,7 +45,7 @@ class StepOfRank:
     gradient: Projection = field(default_factory=list)
     change: Projection = field(default_factory=list)
     seconds: float = 0  # since the end of the previous step, without the probe's own
-    buffers: dict[str, Projection] = field(default_factory=dict)  # see probe/_buffers.py
+    buffers: Buffers = field(default_factory=dict)
 
 
 @dataclass

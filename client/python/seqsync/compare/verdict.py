@@ -187,6 +187,8 @@ def _same(plain: CommandRun, split: CommandRun, second: CommandRun | None) -> Ru
     else:
         within = f"up to rounding in {precision}"
     reason = f"the split run has the plain run's weights in {steps}, {within}"
+    if plain.steps == 1 and any(step.buffers for x in plain.ranks.values() for step in x.steps):
+        reason += ". Comparing the buffers needs at least 2 steps"
     limit = _TENSOR_FACTOR * ROUNDING[precision]
     if small := _tensors.TensorComparison(plain, split).too_small(limit):
         reason += (
@@ -350,7 +352,11 @@ class _Judge:
         plain, split, second = self._runs
         differences = measures.buffer_differences(plain, split, number - 1)
         noise = measures.buffer_differences(plain, second, number - 1)
-        return self._worst("value", number, limit, differences, noise)
+        finding = self._worst("value", number, limit, differences, noise)
+        if finding is None or finding.has_other_masks:
+            return finding
+        advice = "If that buffer has unused memory from torch.empty, create it with torch.zeros"
+        return finding._replace(reason=f"{finding.reason}. {advice}")
 
     def _worst(
         self,

@@ -5,47 +5,41 @@ Training may never read them, so equal gradients do not show that they are equal
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 
 import torch
 from torch import Tensor, nn
 
 from seqsync.compare.probe.projection import project
-from seqsync.compare.records import Projection
+from seqsync.compare.records import Buffers
 
-_SIZE = 32  # of a projection; a record has one for each layer and step, and is read often
-
-
-def project_buffers(layers: Iterable[tuple[str, nn.Module]]) -> dict[str, Projection]:
-    """Returns a projection for each group of buffers, by the names of its members."""
-    projections = {}
-    for path, layer in layers:
-        for group in _groups_in(layer):
-            if group and all(map(_is_readable, group.values())):
-                name = f"{', '.join(group)} in {path}"
-                projections[name] = project(group.values(), 0).view(-1, _SIZE).sum(0).tolist()
-    return projections
+_SIZE = 32  # of a projection; a record has one for each buffer and step, and is read often
+# Types of 8 bits are left out, since they usually hold masks or quantized weights.
+_TYPES = torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.int32, torch.int64
 
 
-def _groups_in(layer: nn.Module) -> list[dict[str, Tensor]]:
-    """Groups a layer's floating-point buffers, since a mean near 0 has no scale by itself.
+def project_buffers(layers: Iterable[tuple[str, nn.Module]]) -> Buffers:
+    """Returns a projection of each buffer, whose norm is that buffer's root mean square.
 
-    Each other buffer stands alone, since a large counter would hide the differences beside it.
+    A layer's floating-point buffers form a group, since a variance gives a mean its scale.
+    An integer buffer stands alone, since a large counter would hide the differences beside it.
     """
-    floats = {}
-    others = []
-    for name, x in nn.Module.named_buffers(layer, recurse=False):
-        if name in layer._non_persistent_buffers_set:
-            continue
-        if x.is_floating_point():
-            floats[name] = x
-        else:
-            others.append({name: x})
-    return [floats, *others]
+    groups: Buffers = {}
+    for path, layer in layers:
+        for attribute, x in nn.Module.named_buffers(layer, recurse=False):
+            if attribute in layer._non_persistent_buffers_set or not _is_readable(x):
+                continue
+            name = f"{path}.{attribute}"
+            group = groups.setdefault(path if x.is_floating_point() else name, {})
+            projection = project([x], seed=0).view(-1, _SIZE).sum(0)
+            group[name] = (projection / math.sqrt(x.numel())).tolist()
+    return groups
 
 
 def _is_readable(x: Tensor) -> bool:
-    """Leaves out quantized weights, and tensors whose reading may need a copy or other ranks."""
+    """Returns whether `x` has values that can be read without a whole copy or other ranks."""
     if type(x) is not Tensor or x.is_meta or x.is_nested or x.layout != torch.strided:
         return False
-    return x.itemsize > 1 and not x.is_quantized and x.is_contiguous()
+    has_values = 0 < x.nbytes <= x.untyped_storage().nbytes()  # offloading may free the storage
+    return has_values and x.dtype in _TYPES and x.is_contiguous()
