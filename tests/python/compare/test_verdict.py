@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from seqsync.compare import files, report
+from seqsync.compare.probe._buffers import BufferWatch
 from seqsync.compare.probe.checksums import checksum
 from seqsync.compare.probe.projection import project
 from seqsync.compare.records import AutoChoices, PeakPhase, RankRecord, SplitModel, StepOfRank
@@ -109,11 +110,19 @@ def test_verdicts(of_split, of_second, outcome, text):
 
 def buffer(*values):
     def change(run):
+        watch = BufferWatch()
+        layer = torch.nn.Module()
+        layer.register_buffer("mask", torch.tensor([-1e4, -math.inf]))
         for step, value in zip(run.ranks[0].steps, values, strict=True):
             if value is not None:
-                step.buffers = {"layer": {"mean": [value], "bias": [1e4], "mask": [math.nan]}}
+                layer.register_buffer("mean", torch.tensor(value).float())
+            watch.record([("layer", layer)], step)
 
     return change
+
+
+def bank(unused, last=3):
+    return [1, unused, unused, unused], [1, 2, unused, unused], [1, 2, last, unused]
 
 
 BUFFERS = {  # the values in the plain, the split and the second plain run
@@ -124,6 +133,15 @@ BUFFERS = {  # the values in the plain, the split and the second plain run
     "extra updates": ((1, 1, 1), (1, 2, 3), (1, 1, 1), DIFFERENT),
     "late buffer": ((None, 2, 3), (None, 2, 4), (None, 2, 3), DIFFERENT),
     "becomes NaN": ((1, 2, 3), (1, 2, math.nan), (1, 2, 3), DIFFERENT),
+    "growing": (
+        ([1], [1, 2], [1, 2, 3]),
+        ([1], [1, 2], [1, 2]),
+        ([1], [1, 2], [1, 2, 3]),
+        DIFFERENT,
+    ),
+    "change within rounding": ((1, 1, 1), (1, 1, 1.000001), (1, 1, 1), SAME),
+    "partly filled": (bank(7), bank(math.nan), bank(7), SAME),
+    "wrongly filled": (bank(math.nan), bank(0, last=4), bank(7), DIFFERENT),
     "noise": ((1, 2, 3), (1, 2, 3.1), (1, 2, 2.9), SAME),
     "uninitialized": ((0, 0, 0), (7, 7, 7), (0, 0, 0), SAME),
     "uninitialized NaN": ((0, 0, 0), [math.nan] * 3, (0, 0, 0), SAME),
@@ -135,7 +153,7 @@ def test_verdicts_on_buffers(case):
     *values, outcome = BUFFERS[case]
     verdict = judge(*(run(buffer(*x)) for x in values))
     assert verdict.kind is outcome
-    assert ("the value of mean differs" in verdict.reason) == (outcome is DIFFERENT)
+    assert ("the value of layer.mean differs" in verdict.reason) == (outcome is DIFFERENT)
 
 
 def test_one_step_cannot_show_which_buffers_change():

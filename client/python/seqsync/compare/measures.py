@@ -67,34 +67,39 @@ def difference(reference: Projection, other: Projection, least_norm: float = 0) 
 
 
 def buffer_differences(plain: CommandRun, other: CommandRun, index: int) -> dict[str, float]:
-    """Returns the greatest difference of any rank in one step, for each group of buffers.
-
-    It leaves out buffers that neither run changes, such as masks and uninitialized memory.
-    """
+    """Returns the greatest difference of any rank in one step, for each group of buffers."""
     found: dict[str, float] = {}
     for rank in plain.ranks.keys() & other.ranks.keys():
-        runs = [run.ranks[rank].steps for run in (plain, other)]
-        if index >= min(map(len, runs)):
+        expected, actual = plain.ranks[rank].steps, other.ranks[rank].steps
+        if index >= min(len(expected), len(actual)):
             continue
-        for group, expected in runs[0][index].buffers.items():
-            actual = runs[1][index].buffers.get(group, {})
-            changing = set().union(*(_changing_buffers(steps, group) for steps in runs))
-            names = sorted(changing & expected.keys() & actual.keys())
-            reference = [value for name in names for value in expected[name]]
-            values = [value for name in names for value in actual[name]]
-            size = difference(reference, values, _BUFFER_NORM_MIN)
-            label = " and ".join(names)
-            if size > found.get(label, 0):
-                found[label] = size
+        for names, size in _buffers_of_rank(expected[index], actual[index]):
+            if size > found.get(names, 0):
+                found[names] = size
     return found
 
 
-def _changing_buffers(steps: list[StepOfRank], group: str) -> Iterator[str]:
-    first: dict[str, Projection] = {}
-    for step in steps:
-        for name, values in step.buffers.get(group, {}).items():
-            if difference(first.setdefault(name, values), values) > 0:
-                yield name
+def _buffers_of_rank(plain: StepOfRank, other: StepOfRank) -> Iterator[tuple[str, float]]:
+    """Yields the names and the difference of each group's changed buffers.
+
+    The smaller of two differences counts. Whole buffers may contain uninitialized memory, and
+    rounding may leave an element unchanged in only one run.
+    """
+    written = plain.written_buffers.keys() | other.written_buffers.keys()
+    for group, expected in plain.buffers.items():
+        actual = other.buffers.get(group, {})
+        names = sorted(written & expected.keys() & actual.keys())
+        of_all = _joint_difference(names, expected, actual)
+        of_written = _joint_difference(names, plain.written_buffers, other.written_buffers)
+        yield " and ".join(names), min(of_written, of_all)
+
+
+def _joint_difference(
+    names: list[str], reference: dict[str, Projection], other: dict[str, Projection]
+) -> float:
+    expected = [value for name in names for value in reference.get(name, ())]
+    actual = [value for name in names for value in other.get(name, ())]
+    return difference(expected, actual, _BUFFER_NORM_MIN)
 
 
 def common_factor(reference: Projection, other: Projection) -> tuple[float, float]:

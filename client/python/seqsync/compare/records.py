@@ -15,7 +15,6 @@ REQUEST_VARIABLE = "_SEQSYNC_COMPARE"  # seqsync.pth has this name too
 PROBE_MARK = "has-probe"  # a file, which says that some process of the run is being watched
 
 Projection = list[float]  # of many tensors; see probe/projection.py
-Buffers = dict[str, dict[str, Projection]]  # by group and name; see probe/_buffers.py
 
 
 class ProbeRequest(NamedTuple):
@@ -45,7 +44,9 @@ class StepOfRank:
     gradient: Projection = field(default_factory=list)
     change: Projection = field(default_factory=list)
     seconds: float = 0  # since the end of the previous step, without the probe's own
-    buffers: Buffers = field(default_factory=dict)
+    buffers: dict[str, dict[str, Projection]] = field(default_factory=dict)  # by group and name
+    # By name, with zeros for the elements that still have their first values.
+    written_buffers: dict[str, Projection] = field(default_factory=dict)
 
 
 @dataclass

@@ -352,11 +352,7 @@ class _Judge:
         plain, split, second = self._runs
         differences = measures.buffer_differences(plain, split, number - 1)
         noise = measures.buffer_differences(plain, second, number - 1)
-        finding = self._worst("value", number, limit, differences, noise)
-        if finding is None or finding.has_other_masks:
-            return finding
-        advice = "If that buffer has unused memory from torch.empty, create it with torch.zeros"
-        return finding._replace(reason=f"{finding.reason}. {advice}")
+        return self._worst("value", number, limit, differences, noise)
 
     def _worst(
         self,

@@ -12,34 +12,52 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.compare.probe.projection import project
-from seqsync.compare.records import Buffers
+from seqsync.compare.records import Projection, StepOfRank
 
 _SIZE = 32  # of a projection; a record has one for each buffer and step, and is read often
+_BYTES_MAX = 1 << 20  # of a buffer, since the probe keeps a copy
 # Types of 8 bits are left out, since they usually hold masks or quantized weights.
 _TYPES = torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.int32, torch.int64
 
 
-def project_buffers(layers: Iterable[tuple[str, nn.Module]]) -> Buffers:
-    """Returns a projection of each buffer, whose norm is that buffer's root mean square.
+class BufferWatch:
+    def __init__(self) -> None:
+        self._first: dict[str, Tensor] = {}  # the first values of each buffer, in CPU memory
 
-    A layer's floating-point buffers form a group, since a variance gives a mean its scale.
-    An integer buffer stands alone, since a large counter would hide the differences beside it.
-    """
-    groups: Buffers = {}
-    for path, layer in layers:
-        for attribute, x in nn.Module.named_buffers(layer, recurse=False):
-            if attribute in layer._non_persistent_buffers_set or not _is_readable(x):
-                continue
-            name = f"{path}.{attribute}"
-            group = groups.setdefault(path if x.is_floating_point() else name, {})
-            projection = project([x], seed=0).view(-1, _SIZE).sum(0)
-            group[name] = (projection / math.sqrt(x.numel())).tolist()
-    return groups
+    def record(self, layers: Iterable[tuple[str, nn.Module]], step: StepOfRank) -> None:
+        """Adds the buffers of the named `layers` to `step`.
+
+        A layer's floating-point buffers form a group, since a variance gives a mean its scale.
+        An integer buffer stands alone, since a large counter would hide the differences beside it.
+        """
+        for path, layer in layers:
+            for attribute, x in nn.Module.named_buffers(layer, recurse=False):
+                if attribute in layer._non_persistent_buffers_set or not _is_readable(x):
+                    continue
+                name = f"{path}.{attribute}"
+                group = path if x.is_floating_point() else name
+                values = x.detach().to("cpu", copy=True)
+                step.buffers.setdefault(group, {})[name] = _projection(values)
+                is_written = self._is_written(name, values)
+                if is_written.any():
+                    step.written_buffers[name] = _projection(values.where(is_written, 0))
+
+    def _is_written(self, name: str, values: Tensor) -> Tensor:
+        first = self._first.setdefault(name, values)
+        if first.shape != values.shape:
+            return torch.ones_like(values, dtype=torch.bool)
+        return (values != first) & ~(values.isnan() & first.isnan())
+
+
+def _projection(x: Tensor) -> Projection:
+    """Returns a projection whose norm is the root mean square of `x`."""
+    sums = project([x.contiguous()], seed=0).view(-1, _SIZE).sum(0)
+    return (sums / math.sqrt(x.numel())).tolist()
 
 
 def _is_readable(x: Tensor) -> bool:
-    """Returns whether `x` has values that can be read without a whole copy or other ranks."""
+    """Returns whether `x` is small, and has values that this rank can read alone."""
     if type(x) is not Tensor or x.is_meta or x.is_nested or x.layout != torch.strided:
         return False
     has_values = 0 < x.nbytes <= x.untyped_storage().nbytes()  # offloading may free the storage
-    return has_values and x.dtype in _TYPES and x.is_contiguous()
+    return has_values and x.dtype in _TYPES and x.nbytes <= _BYTES_MAX

@@ -25,7 +25,7 @@ from torch.optim import Optimizer
 from seqsync import _patches
 from seqsync._patching import after_import, patched
 from seqsync.compare.probe import _memory, facts
-from seqsync.compare.probe._buffers import project_buffers
+from seqsync.compare.probe._buffers import BufferWatch
 from seqsync.compare.probe._fits import FitWatch
 from seqsync.compare.probe._graphs import Graphs
 from seqsync.compare.probe._names import TensorNames
@@ -68,6 +68,7 @@ class StepRecorder:
         self._updates = 0  # so far, which seeds the projections
         self._before: _BeforeUpdate | None = None
         self._names = TensorNames()
+        self._buffers = BufferWatch()
         self._fits = FitWatch()
         # The graph of a split call shows only this rank's turn, so the plain run alone reads them.
         self._graphs = None if os.environ.get("SEQSYNC_SPLIT") else Graphs()
@@ -292,7 +293,7 @@ class StepRecorder:
             update = Update(record.rank, len(record.steps) - 1, step.updates)
             gradient.write(self._request.folder, update)
             if not step.updates:  # a script may have an optimizer for each weight
-                step.buffers = project_buffers(self._names.layers())
+                self._buffers.record(self._names.layers(), step)
             step.updates += 1
             step.learning_rates = list(dict.fromkeys(step.learning_rates + before.learning_rates))
             step.norms += self._norms
