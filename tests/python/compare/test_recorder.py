@@ -15,7 +15,7 @@ from turns.support import launch as launch
 
 from seqsync.compare.probe._names import TensorNames
 from seqsync.compare.probe.recorder import StepRecorder
-from seqsync.compare.records import ProbeRequest, read_all
+from seqsync.compare.records import ProbeRequest, Update, read_all, read_buffers
 
 STEPS = 3
 
@@ -56,7 +56,7 @@ def test_a_step_has_its_batch_and_its_norm(record):
     assert [(step.batches, *step.norms) for step in rank.steps] == [(1, x) for x in norms]
 
 
-def test_a_step_has_the_saved_buffers_of_the_trained_model(record):
+def test_a_step_has_the_saved_buffers_of_the_trained_model(record, tmp_path):
     def script():
         model = nn.Sequential(nn.Linear(4, 4), nn.Unflatten(1, (1, 4)), nn.BatchNorm1d(1))
         model.register_buffer("cache", torch.ones(3), persistent=False)
@@ -67,11 +67,12 @@ def test_a_step_has_the_saved_buffers_of_the_trained_model(record):
         model[1].freed.untyped_storage().resize_(0)
         train(model)
 
-    rank, _ = record(script)
+    record(script)
+    steps = list(read_buffers(tmp_path, [Update(0, n, 0) for n in range(STEPS)]).values())
     counter = "model.2.num_batches_tracked"
-    groups = list(map(list, rank.steps[0].buffers.values()))
+    groups = list(map(list, steps[0].groups.values()))
     assert groups == [["model.2.running_mean", "model.2.running_var"], [counter]]
-    assert [math.hypot(*step.buffers[counter][counter]) for step in rank.steps] == [1, 2, 3]
+    assert [math.hypot(*step.groups[counter][counter]) for step in steps] == [1, 2, 3]
 
 
 def test_a_weight_that_was_frozen_in_the_first_update_is_named():

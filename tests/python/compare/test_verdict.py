@@ -12,7 +12,14 @@ from seqsync.compare import files, report
 from seqsync.compare.probe._buffers import BufferWatch
 from seqsync.compare.probe.checksums import checksum
 from seqsync.compare.probe.projection import project
-from seqsync.compare.records import AutoChoices, PeakPhase, RankRecord, SplitModel, StepOfRank
+from seqsync.compare.records import (
+    AutoChoices,
+    PeakPhase,
+    RankRecord,
+    SplitModel,
+    StepOfRank,
+    Update,
+)
 from seqsync.compare.runs import CommandRun, Ending
 from seqsync.compare.verdict import VerdictKind, judge
 
@@ -113,10 +120,10 @@ def buffer(*values):
         watch = BufferWatch()
         layer = torch.nn.Module()
         layer.register_buffer("mask", torch.tensor([-1e4, -math.inf]))
-        for step, value in zip(run.ranks[0].steps, values, strict=True):
+        for step, value in enumerate(values):
             if value is not None:
                 layer.register_buffer("mean", torch.tensor(value).float())
-            watch.record([("layer", layer)], step)
+            run.buffers[Update(0, step, 0)] = watch.measure([("layer", layer)])
 
     return change
 
@@ -140,6 +147,12 @@ BUFFERS = {  # the values in the plain, the split and the second plain run
         DIFFERENT,
     ),
     "change within rounding": ((1, 1, 1), (1, 1, 1.000001), (1, 1, 1), SAME),
+    "beside an infinity": (
+        [[1, math.inf]] * 3,
+        [[x, math.inf] for x in (1, 1, 1.000001)],
+        [[1, math.inf]] * 3,
+        SAME,
+    ),
     "partly filled": (bank(7), bank(math.nan), bank(7), SAME),
     "wrongly filled": (bank(math.nan), bank(0, last=4), bank(7), DIFFERENT),
     "noise": ((1, 2, 3), (1, 2, 3.1), (1, 2, 2.9), SAME),

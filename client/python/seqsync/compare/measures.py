@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from seqsync._messages import format_size
-from seqsync.compare.records import AutoChoices, Projection, SplitModel, StepOfRank
+from seqsync.compare.records import AutoChoices, BuffersOfStep, Projection, SplitModel
 from seqsync.compare.runs import CommandRun
 
 PRECISIONS = "bfloat16", "float16", "tf32", "float32"  # from the lowest
@@ -69,28 +69,27 @@ def difference(reference: Projection, other: Projection, least_norm: float = 0) 
 def buffer_differences(plain: CommandRun, other: CommandRun, index: int) -> dict[str, float]:
     """Returns the greatest difference of any rank in one step, for each group of buffers."""
     found: dict[str, float] = {}
-    for rank in plain.ranks.keys() & other.ranks.keys():
-        expected, actual = plain.ranks[rank].steps, other.ranks[rank].steps
-        if index >= min(len(expected), len(actual)):
+    for update, expected in plain.buffers.items():
+        if update.step != index or update not in other.buffers:
             continue
-        for names, size in _buffers_of_rank(expected[index], actual[index]):
+        for names, size in _buffers_of_rank(expected, other.buffers[update]):
             if size > found.get(names, 0):
                 found[names] = size
     return found
 
 
-def _buffers_of_rank(plain: StepOfRank, other: StepOfRank) -> Iterator[tuple[str, float]]:
+def _buffers_of_rank(plain: BuffersOfStep, other: BuffersOfStep) -> Iterator[tuple[str, float]]:
     """Yields the names and the difference of each group's changed buffers.
 
     The smaller of two differences counts. Whole buffers may contain uninitialized memory, and
     rounding may leave an element unchanged in only one run.
     """
-    written = plain.written_buffers.keys() | other.written_buffers.keys()
-    for group, expected in plain.buffers.items():
-        actual = other.buffers.get(group, {})
+    written = plain.written.keys() | other.written.keys()
+    for group, expected in plain.groups.items():
+        actual = other.groups.get(group, {})
         names = sorted(written & expected.keys() & actual.keys())
         of_all = _joint_difference(names, expected, actual)
-        of_written = _joint_difference(names, plain.written_buffers, other.written_buffers)
+        of_written = _joint_difference(names, plain.written, other.written)
         yield " and ".join(names), min(of_written, of_all)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -44,9 +45,6 @@ class StepOfRank:
     gradient: Projection = field(default_factory=list)
     change: Projection = field(default_factory=list)
     seconds: float = 0  # since the end of the previous step, without the probe's own
-    buffers: dict[str, dict[str, Projection]] = field(default_factory=dict)  # by group and name
-    # By name, with zeros for the elements that still have their first values.
-    written_buffers: dict[str, Projection] = field(default_factory=dict)
 
 
 @dataclass
@@ -159,5 +157,20 @@ def read_tensors(folder: Path, ranks: dict[int, RankRecord]) -> dict[Update, Ten
     return tensors
 
 
-def _path_of(folder: Path, update: Update) -> Path:
-    return folder / f"tensors-{update.rank}-{update.step}-{update.number}.json"
+class BuffersOfStep(NamedTuple):
+    """Holds a rank's buffers after the first update of a step. It too has its own file."""
+
+    groups: dict[str, dict[str, Projection]]  # by group and name
+    written: dict[str, Projection]  # by name, with zeros for the elements that have not changed
+
+    def write(self, folder: str, update: Update) -> None:
+        _path_of(Path(folder), update, "buffers").write_text(json.dumps(self))
+
+
+def read_buffers(folder: Path, updates: Iterable[Update]) -> dict[Update, BuffersOfStep]:
+    paths = {x: _path_of(folder, x, "buffers") for x in updates if x.number == 0}
+    return {x: BuffersOfStep(*json.loads(path.read_text())) for x, path in paths.items()}
+
+
+def _path_of(folder: Path, update: Update, kind: str = "tensors") -> Path:
+    return folder / f"{kind}-{update.rank}-{update.step}-{update.number}.json"

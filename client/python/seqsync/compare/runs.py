@@ -55,6 +55,7 @@ class CommandRun:
     read: list[Path] = field(default_factory=list)  # of the files that earlier runs have written
     found: list[Path] = field(default_factory=list)  # those files, which were there at its start
     refusal: Refusal | None = None
+    buffers: dict[Update, records.BuffersOfStep] = field(default_factory=dict)
 
     @property
     def steps(self) -> int:
@@ -97,6 +98,7 @@ class Runner:
         ranks = records.read_all(folder)
         run = CommandRun(name, ending, ranks, _end_of(folder / "output.txt"))
         run.tensors = records.read_tensors(folder, ranks)
+        run.buffers = records.read_buffers(folder, run.tensors.keys())
         run.has_probe = (folder / records.PROBE_MARK).exists()
         run.has_dropout = has_dropout
         run.read = read

@@ -187,7 +187,7 @@ def _same(plain: CommandRun, split: CommandRun, second: CommandRun | None) -> Ru
     else:
         within = f"up to rounding in {precision}"
     reason = f"the split run has the plain run's weights in {steps}, {within}"
-    if plain.steps == 1 and any(step.buffers for x in plain.ranks.values() for step in x.steps):
+    if plain.steps == 1 and any(x.groups for x in plain.buffers.values()):
         reason += ". Comparing the buffers needs at least 2 steps"
     limit = _TENSOR_FACTOR * ROUNDING[precision]
     if small := _tensors.TensorComparison(plain, split).too_small(limit):

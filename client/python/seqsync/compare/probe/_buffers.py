@@ -12,9 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.compare.probe.projection import project
-from seqsync.compare.records import Projection, StepOfRank
+from seqsync.compare.records import BuffersOfStep, Projection
 
-_SIZE = 32  # of a projection; a record has one for each buffer and step, and is read often
+_SIZE = 32  # of a projection, since each buffer has two in every step
 _BYTES_MAX = 1 << 20  # of a buffer, since the probe keeps a copy
 # Types of 8 bits are left out, since they usually hold masks or quantized weights.
 _TYPES = torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.int32, torch.int64
@@ -24,12 +24,13 @@ class BufferWatch:
     def __init__(self) -> None:
         self._first: dict[str, Tensor] = {}  # the first values of each buffer, in CPU memory
 
-    def record(self, layers: Iterable[tuple[str, nn.Module]], step: StepOfRank) -> None:
-        """Adds the buffers of the named `layers` to `step`.
+    def measure(self, layers: Iterable[tuple[str, nn.Module]]) -> BuffersOfStep:
+        """Returns the projections of the buffers of the named `layers`.
 
         A layer's floating-point buffers form a group, since a variance gives a mean its scale.
         An integer buffer stands alone, since a large counter would hide the differences beside it.
         """
+        buffers = BuffersOfStep({}, {})
         for path, layer in layers:
             for attribute, x in nn.Module.named_buffers(layer, recurse=False):
                 if attribute in layer._non_persistent_buffers_set or not _is_readable(x):
@@ -37,10 +38,13 @@ class BufferWatch:
                 name = f"{path}.{attribute}"
                 group = path if x.is_floating_point() else name
                 values = x.detach().to("cpu", copy=True)
-                step.buffers.setdefault(group, {})[name] = _projection(values)
                 is_written = self._is_written(name, values)
+                # A constant infinity or NaN would spoil the projection of the other elements.
+                values = values.where(is_written | values.isfinite(), 0)
+                buffers.groups.setdefault(group, {})[name] = _projection(values)
                 if is_written.any():
-                    step.written_buffers[name] = _projection(values.where(is_written, 0))
+                    buffers.written[name] = _projection(values.where(is_written, 0))
+        return buffers
 
     def _is_written(self, name: str, values: Tensor) -> Tensor:
         first = self._first.setdefault(name, values)

@@ -59,6 +59,7 @@ class TensorNames:
                 yield f"{root}.{_unwrapped(path + '.')}".rstrip("."), layer
 
     def _name(self, weight: Tensor, index: int) -> str:
+        """Returns the name of `weight`, and notes its model for `layers`."""
         if not (place := self._places.get(id(weight))):
             return f"tensor {index + 1} of the optimizer"
         name, model = place

@@ -293,7 +293,8 @@ class StepRecorder:
             update = Update(record.rank, len(record.steps) - 1, step.updates)
             gradient.write(self._request.folder, update)
             if not step.updates:  # a script may have an optimizer for each weight
-                self._buffers.record(self._names.layers(), step)
+                buffers = self._buffers.measure(self._names.layers())
+                buffers.write(self._request.folder, update)
             step.updates += 1
             step.learning_rates = list(dict.fromkeys(step.learning_rates + before.learning_rates))
             step.norms += self._norms
