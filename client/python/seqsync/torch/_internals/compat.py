@@ -742,6 +742,13 @@ def is_fsdp_hook_on_output(hook: object) -> bool:
     return type(getattr(hook, "__self__", None)).__name__ == "FSDPState"
 
 
+def begin_fsdp_backward_at(loss: Tensor, module: nn.Module) -> None:
+    """Has FSDP2 gather the own weights of `module` when the backward pass of `loss` begins."""
+    with private_names.FSDP.reading():
+        begin = cast(Any, module)._get_fsdp_state()._pre_backward
+    cast(Any, loss.grad_fn).register_prehook(begin)
+
+
 FSDP_SCATTER = "_reduce_scatter_comm"  # the attribute that `set_custom_reduce_scatter` sets
 
 

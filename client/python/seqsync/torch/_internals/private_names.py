@@ -187,7 +187,8 @@ FSDP = Feature(
     attributes={
         "torch.distributed.fsdp._fully_shard._fully_shard": "_get_fsdp_state",
         "torch.distributed.fsdp._fully_shard._fsdp_state": """
-            _fsdp_param_groups|_fsdp_param_group _state_ctx _training_state iter_forward_root""",
+            _fsdp_param_groups|_fsdp_param_group _pre_backward _state_ctx _training_state
+            iter_forward_root""",
         "torch.distributed.fsdp._fully_shard._fsdp_param_group": """
             _reduce_dtype _training_state fsdp_params""",
         "torch.distributed.fsdp._fully_shard._fsdp_param": """

@@ -26,8 +26,9 @@ from torch.utils.checkpoint import CheckpointFunction
 from seqsync.torch._core.attention.kept import KeptAttention
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import SplitCall, running, trusted
-from seqsync.torch._sharded.interop import block
+from seqsync.torch._sharded.interop import block, new_memory
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.interop.plain import watching_plain_tensors
 from seqsync.torch._sharded.lone_reads import reads
@@ -175,6 +176,8 @@ class _Resumed:
                 if not running.call:
                     stack.enter_context(call.surrounding_hooks())
                     stack.enter_context(watching_plain_tensors())
+                    if operand_log.active.log:
+                        stack.enter_context(new_memory.zeroed(bool(call.runtime.tile_tokens)))
             stack.enter_context(trusted())
             stack.enter_context(entered(call, self._scope))
             inputs = self._restore(args)

@@ -67,6 +67,7 @@ class WatchedModel(WrappedModel):
         self.layers: set[nn.Module] = set()  # that take turns inside a call which cannot
         self.arithmetic = Arithmetic()
         self.has_repeated = False  # a forward pass
+        self.backward_passes = 0  # through its calls in turns
         self.has_backward_code = False  # a split call has had a tensor's hook or a Function
         self.has_large_attributes = False  # that a call leaves behind, such as attention maps
         self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training

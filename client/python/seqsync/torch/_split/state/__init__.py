@@ -4,6 +4,8 @@ The files:
 
     reach.py            finds a model's attributes, variables and generators
     saved.py            lends those to the other ranks, and undoes the changes of a pass
+    present.py          finds what the script has changed between a call and its backward pass
+    turn_state.py       gives a backward pass the state of its turn, with those changes
     large/              lends large containers in chunks, and sends each chunk once
     borrowed.py         lends the large results of earlier calls only if a pass reads them
     other_threads.py    keeps what the script's other threads assign during a pass

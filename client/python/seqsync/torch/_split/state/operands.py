@@ -102,13 +102,21 @@ class _Record(NamedTuple):
 
 
 class Operands:
-    """Checks the log of a forward pass that has ended. See Note [Noise of kernels].
+    """Checks the log of a pass that has ended. See Note [Noise of kernels].
 
-    The log's values travel to the host until the check, so that no rank waits for its GPU.
+    The log's values travel to the host until the check, so that no rank waits for its GPU. The log
+    of a backward pass continues that of its `forward` pass, whose noise it may inherit.
     """
 
-    def __init__(self, log: OperandLog, device: torch.device, arithmetic: Arithmetic) -> None:
+    def __init__(
+        self,
+        log: OperandLog,
+        device: torch.device,
+        arithmetic: Arithmetic,
+        forward: Operands | None = None,
+    ) -> None:
         self._log = log
+        self._forward = forward
         arithmetic.has_16_bits |= log.has_16_bits or torch.is_autocast_enabled(device.type)
         arithmetic.has_choices |= log.has_choices
         arithmetic.trains_on_choices |= log.trains_on_choices
@@ -234,7 +242,8 @@ class Operands:
     @functools.cached_property
     def _record(self) -> _Record:
         *operators, trained_outputs, other_outputs = map(self._with_values, self._log.entries)
-        return _Record(operators, trained_outputs, other_outputs)
+        earlier = self._forward._record.operators if self._forward else []
+        return _Record(earlier + operators, trained_outputs, other_outputs)
 
     def _with_values(self, logged: LoggedOperator) -> _Entry:
         values = [self._values[i] for i in logged.tensors]

@@ -64,9 +64,9 @@ LASTING = "_seqsync", "_output_capturing_hooks_installed"
 
 _LIBRARIES = _packages.UNWATCHED_GLOBALS | sys.stdlib_module_names
 _OF_PYTORCH = frozenset(vars(nn.Module())) - {"training"}
-_HOOK_TABLES = sorted(
+HOOK_TABLES = tuple(
     name
-    for name, table in vars(nn.Module()).items()
+    for name, table in sorted(vars(nn.Module()).items())
     if isinstance(table, dict) and "hooks" in name and "state_dict" not in name
 )
 _DATA = Tensor, np.ndarray, *CONTAINERS
@@ -99,6 +99,7 @@ class Reach:
         self.has_queue = False  # whose items are not saved, since any thread may change them
         self.unvisited: str | None = None  # the path at which the search has met its limit
         self.modules: list[nn.Module] = []
+        self.hook_counts: dict[str, int] = {}  # by the path of their table
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
         self._machines: list[object] = []  # objects that move weights in the background
         self._seen: set[int] = set()
@@ -217,9 +218,10 @@ class Reach:
             self._add_table(path, table, own, 0)
             buffers = compat.buffers_of(module)
             self._add_table(f"{path} buffers", buffers, dict(buffers.items()), 0)
-            for name in _HOOK_TABLES:
+            for name in HOOK_TABLES:
                 if hooks := attributes.get(name):  # their keys differ between the ranks
                     self.objects[f"{path}.{name}"] = hooks
+                    self.hook_counts[f"{path}.{name}"] = len(hooks)
                     self._push(f"{path}.{name}", enumerate(list(hooks.values())), 0)
             if id(type(module)) not in self._seen:
                 self._packages.add(_packages.package_of(type(module).__module__))

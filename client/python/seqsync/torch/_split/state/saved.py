@@ -13,6 +13,7 @@ See Note [Lending state] in _models/sending/snapshot.py.
 from __future__ import annotations
 
 import contextlib
+import functools
 import pickle
 import weakref
 import zlib
@@ -38,6 +39,7 @@ from seqsync.torch._split.state import other_threads, weight_access
 from seqsync.torch._split.state.large.lending import LargeCache, LargeState
 from seqsync.torch._split.state.reach import (
     LASTING,
+    Place,
     Reach,
     is_function_of_script,
     mutables_in,
@@ -46,7 +48,7 @@ from seqsync.torch._split.state.reach import (
 from seqsync.torch._split.waiting.obstacles import CannotUndoError
 from seqsync.torch._transport.group import Group
 
-_COPIED_ELEMENTS = 1 << 16  # larger tensors are constants, unless the first call changes them
+COPIED_ELEMENTS = 1 << 16  # larger tensors are constants, unless the first call changes them
 _COPIED_WEIGHT_BYTES = 1 << 31  # the first call may change the weights of a model up to this size
 _COPIED_CONSTANT_BYTES = 1 << 30  # with more, a call that may fill a KV cache runs whole
 
@@ -79,6 +81,7 @@ class SavedState:
         self._reach = reach
         self._may_decode = may_decode
         self.objects: dict[str, Any] = {}  # that are saved at the call, by path
+        self.own_work: set[Place] = set()  # where passes have left objects of this process
         self._constants: dict[str, Tensor] = {}
         weights = _addresses_of_weights(reach)
         for path, x in reach.objects.items():
@@ -220,7 +223,7 @@ class SavedState:
                     self._snapshot.saved[self._paths[id(inner)]].clear()
 
     def view_of(self, lent: Lent, is_own: bool, device: torch.device) -> tuple[View, View]:
-        """Returns the state that `lent` stands for, and the new containers in it, by path.
+        """Returns the state that `lent` stands for, and the new objects in it, by path.
 
         The owner takes only the copies of tensors with a graph, which are leaves.
         """
@@ -245,12 +248,11 @@ class SavedState:
                 else:
                     table[key] = own_device.restored(value, device)
                 new_objects |= inside
-        large_view, replaced, new_containers = self.large.view_of(lent.owner, is_own, device)
+        large_view, replaced, in_large = self.large.view_of(lent.owner, is_own, device)
         for (path, key), x in replaced.items():
             if path in self._snapshot.containers and (path, key) not in left_alone:
                 view.setdefault(path, dict(self._snapshot.saved[path]))[key] = x
-        new_containers |= {k: x for k, x in new_objects.items() if not contents.is_opaque(x)}
-        return view | large_view, new_containers
+        return view | large_view, new_objects | in_large
 
     def _own_keys(self, path: str) -> list[Any]:
         """Returns the keys of a table whose values could have been sent."""
@@ -351,6 +353,8 @@ class SavedState:
                 for key, x in edit.items()
                 if str(key).startswith(LASTING) or is_own(x) or is_own(start.get(key))
             }
+        keys = lasting if isinstance(lasting, dict) else [None]
+        self.own_work.update((path, key) for key in keys)
         for view in (swap.own, swap.end):
             view.setdefault(path, self._snapshot.saved[path].copy())
         contents.apply(swap.own[path], lasting)
@@ -363,6 +367,45 @@ class SavedState:
         assert isinstance(edit, dict)
         return {key: x for key, x in edit.items() if key not in lasting}
 
+    # For the changes after the call; see Note [Present state] in present.py
+
+    def snapshot_with(self, path: str) -> StateSnapshot | None:
+        return next((x for x in (self._snapshot, self.large.snapshot) if path in x.saved), None)
+
+    def changed_containers(self) -> View:
+        return self._snapshot.changes(with_opaque=False) | self.large.changed_containers()
+
+    def opaque(self) -> dict[str, Any]:
+        """Returns the tensors, arrays and generators whose values are saved, by path."""
+        return self._snapshot.opaque | self.large.snapshot.opaque
+
+    @functools.cached_property
+    def unsaved(self) -> dict[str, Any]:
+        """Has the objects that a snapshot gets only once a pass changes them, by path."""
+        return self._constants | self.large.inner_objects()
+
+    def is_left_alone(self, path: str, key: object) -> bool:
+        return str(key).startswith(LASTING) or (path, key) in self._reach.left_alone
+
+    @functools.cached_property
+    def named(self) -> dict[str, Any]:
+        """Has the objects to which a new value may refer, by path."""
+        named = self._constants | self._reach.weights | self._reach.large
+        for path, x in self.objects.items():
+            if isinstance(x, contents.Names):
+                named |= {f"object {path}": x.owner, f"attributes {path}": x.table()}
+            else:
+                named[path or "attributes"] = x
+        for module in self._reach.modules:
+            if (found := self._paths.get(id(vars(module)))) is not None:
+                named[f"object {found}"] = module
+        return named
+
+    @functools.cached_property
+    def paths(self) -> dict[int, str]:
+        """Has the path of each `named` object, by its id."""
+        return {id(x): path for path, x in self.named.items()}
+
     # Weights and large tensors
 
     def changing(self) -> set[str]:
@@ -371,7 +414,7 @@ class SavedState:
         return {
             path
             for path, x in tensors.items()
-            if x.numel() > _COPIED_ELEMENTS or type(x) is nn.Parameter or path in self.large.unsent
+            if x.numel() > COPIED_ELEMENTS or type(x) is nn.Parameter or path in self.large.unsent
         }
 
     def _check_constants(
@@ -406,7 +449,7 @@ def _cannot_undo(path: str, is_weight: bool) -> UnsupportedError:
             "backward()"
         )
     return CannotUndoError(
-        f"the model has changed {shown(path)} in place, which has over {_COPIED_ELEMENTS} "
+        f"the model has changed {shown(path)} in place, which has over {COPIED_ELEMENTS} "
         "elements and was constant so far, so that change cannot be undone on the ranks that have "
         "another batch; assign a new tensor instead"
     )
@@ -446,7 +489,7 @@ def _is_copied(x: Any, weights: set[int], at_any_size: bool) -> bool:
     A block swapper keeps weights in pinned tensors, and an expanded tensor cannot be written.
     """
     if isinstance(x, np.ndarray):
-        return x.flags.writeable and x.size <= _COPIED_ELEMENTS
+        return x.flags.writeable and x.size <= COPIED_ELEMENTS
     if not isinstance(x, Tensor):
         return True
     if isinstance(x, SentLate):  # a pass gets a stand-in
@@ -456,7 +499,7 @@ def _is_copied(x: Any, weights: set[int], at_any_size: bool) -> bool:
     if x.requires_grad or 0 in x.stride() or x.data_ptr() in weights:
         return False
     is_pinned = torch.cuda.is_initialized() and x.is_pinned()
-    return not is_pinned and (at_any_size or x.numel() <= _COPIED_ELEMENTS)
+    return not is_pinned and (at_any_size or x.numel() <= COPIED_ELEMENTS)
 
 
 def _is_own_work(value: object) -> bool:

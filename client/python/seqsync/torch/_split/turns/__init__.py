@@ -5,6 +5,7 @@ Read the first three files first:
     relay.py            orders the turns, as a relay or as a replay
     request.py          saves a rank's call, so that its group can compute it
     passes.py           runs the forward and the backward pass of one turn
+    derivatives.py      selects the side effects of `torch.autograd.grad`
     whole_passes.py     runs the passes of the short batches beside the turns
     other_draws.py      keeps this rank's random streams for its other threads
     writes.py           keeps the model's prints, logs and files from being written in each turn

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -22,18 +23,17 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.gpu.cudnn_plans import Choices
 from seqsync.torch._core.runtime import History
-from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.batch_loop.adapter import naming_owner
 from seqsync.torch._models.hooks import count_hooks
 from seqsync.torch._models.record import RecordedCall
 from seqsync.torch._models.sending import contents, own_device
-from seqsync.torch._models.sending.packing import Packed, broadcast, pack
+from seqsync.torch._models.sending.packing import Packed, SentLate, broadcast, pack
 from seqsync.torch._models.sending.snapshot import Edits, View
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import RunningTurn
-from seqsync.torch._sharded.interop import new_memory
+from seqsync.torch._sharded.interop import checkpoints, new_memory
 from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._sharded.tensor import full_tensor, is_split
 from seqsync.torch._split.backward import gradients, local_gradients, weight_hooks
@@ -52,9 +52,13 @@ from seqsync.torch._split.short import room
 from seqsync.torch._split.short.tokens import flags_of, samples_in, sizes_of
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers, LateWrite
 from seqsync.torch._split.state.operands import Operands
-from seqsync.torch._split.turns import writes
-from seqsync.torch._split.turns.request import Derivative, Request, containers_in
+from seqsync.torch._split.state.present import Changes, objects_in
+from seqsync.torch._split.state.turn_state import TurnState
+from seqsync.torch._split.turns import derivatives, writes
+from seqsync.torch._split.turns.request import Derivative, Request, containers_in, objects_of
 from seqsync.torch._split.turns.threads import default_dtype, uncounted
+
+_CHECKED_PASSES = 8  # so many first backward passes of a model have their operands compared
 
 
 class Graph(NamedTuple):
@@ -63,10 +67,28 @@ class Graph(NamedTuple):
     leaves: list[Tensor]  # the arguments and attributes that need a gradient
     outputs: Outputs
     routes: list[OutputRoute | None]  # for each of those that is the shard of a large output
-    state: View
+    state: TurnState
+    streams: list[Any]
     taps: dict[int, GradientTap]  # of the results on which others depend, by their position
     watched: TurnTensors
-    containers: dict[str, Any]  # among the arguments, by path, if a hook may fill them
+
+
+class Script(NamedTuple):
+    """Holds what a backward pass takes from the owner's script, besides the gradients."""
+
+    only: list[int] | None  # the positions of the weights that get a gradient, if it names them
+    streams: list[Any]
+    dtype: torch.dtype  # the default one
+    retained: list[int]  # the positions of the outputs that retain their gradient
+    changes: Changes | None  # which a rank has once it is in `backward()`
+    number: int  # of this backward pass through the model
+
+    @property
+    def is_checked(self) -> bool:
+        """Returns whether the ranks compare the operands. It takes time, and waits for the GPU."""
+        is_square = math.isqrt(self.number) ** 2 == self.number
+        has_own_values = bool(self.changes and self.changes.unsent)
+        return self.number <= _CHECKED_PASSES or is_square or has_own_values
 
 
 class ForwardResult(NamedTuple):
@@ -110,6 +132,8 @@ class Passes:
         self._transfers = LateTransfers(self._group, owner)
         self._graph: Graph | None = None
         self._graph_version = model.failures.graph_version
+        self.further_paths: set[str] = set()  # of the `TurnState`, which its graph may read
+        self._changes: Changes | None = None  # that the latest backward pass has got
         self._history: History | None = None  # before the first forward pass
         self._kernels: Choices = {}  # for attention, which that pass has made
         self._first: Operands | None = None  # of that pass
@@ -182,6 +206,8 @@ class Passes:
         run = surroundings or self._request.surroundings.run
         with weights, self._as_at_first(), self._running(Phase.FORWARD):
             outcome: ForwardResult = run(self._forward)
+        assert self._graph
+        self.further_paths = self._graph.state.drop_unused()
         self._graph_version = self._model.failures.graph_version
         return outcome
 
@@ -257,17 +283,17 @@ class Passes:
         device = request.stream_device
         with _counting_writes():
             parts = self._receive()
+        changes = parts[3::2]
+        del parts[3::2]
         leaves = [x for part in parts for x in part.tensors if x.requires_grad]
         # A split call marks the autograd node of each input, and a model may write to an input.
-        arguments, state, *derivatives = map(_with_own_nodes, parts)
+        arguments, state, *wanted = map(_with_own_nodes, parts)
         inputs = {k: own_device.restored(x, device) for k, x in arguments.unpack().items()}
         random_states, lent = state.unpack()
-        view, copies = request.state.view_of(lent, self.is_own, device)
-        containers = containers_in(inputs)
-        watch = _Copies(copies | containers, arguments.tensors)
-        borrowed = BorrowedTensors(state.tensors)
-        if borrowed and self._may_read_alone():
-            borrowed.receive_all()
+        view, further = request.state.view_of(lent, self.is_own, device)
+        further |= objects_of(inputs)
+        watch = _Copies(containers_in(further), arguments.tensors)
+        borrowed = self._borrowed(state.tensors)
 
         log = OperandLog()
         with request.state.installed(view) as (end, edits), operand_log.recording(log):
@@ -278,6 +304,8 @@ class Passes:
             random_states = streams.get_states(device)
         late_writes = borrowed.changes()
         edits |= watch.edits()
+        further |= objects_in(edits, "new", request.state)
+        turn_state = TurnState(request.state, end, further, device)
         replace_cache = self.replace_cache if _drops_cache(request.module, inputs) else None
         given = [*arguments.tensors, *state.tensors]
         results = Results(
@@ -287,13 +315,25 @@ class Passes:
         del value
         watched = results.watched
         changed: Writes = {}
-        for part in derivatives:
-            watch = _Copies(containers, ())
-            installed = request.state.installed(end)
-            with installed as (_, edits), watched.watching(self.is_own) as by_hooks:
-                derivative = part.unpack()
+        for part, since in zip(wanted, changes, strict=True):
+            derivative = part.unpack()
+            # With a graph, the derivative's own backward pass repeats it and makes its changes.
+            counts = not derivative.create_graph
+            with (
+                self._in_present(turn_state, since.unpack(), counts) as edits,
+                derivatives.noting_writes(request.state, self.is_own and not counts) as written,
+                watched.watching(self.is_own) as by_hooks,
+                operand_log.recording(log),
+            ):
+                streams.set_states(device, derivative.streams)
                 found = self._differentiate(results, leaves, derivative)
-            edits = _edits_for_script(edits | watch.edits(), derivative)
+                random_states = streams.get_states(device)
+            edits = derivatives.without_graphs(edits)
+            if derivative.create_graph:
+                has_hooks = log.has_tensor_hooks or any(map(_has_backward_hooks, request.modules))
+                if edits or written or has_hooks:
+                    derivatives.warn_of_second_graph(self._model.line)
+                edits = {}
             results = Results(self._group, found, edits, owner=self.owner)
             changed |= watched.hidden_writes() | self._on_owner(by_hooks)
 
@@ -301,7 +341,7 @@ class Passes:
         # A whole pass does not log its hooks.
         may_have_hooks = log.has_tensor_hooks or (request.has_gradients and not self.is_split)
         request.may_fill_arguments |= may_have_hooks and self.is_own
-        self._keep_graph(results, leaves, end, watched, containers if may_have_hooks else {})
+        self._keep_graph(results, leaves, turn_state, random_states, watched)
         kept = request.state.to_keep(end)
         passed_on = borrowed.passed_on(results.tensors)
         tensors = self._hand_over(results)
@@ -311,6 +351,12 @@ class Passes:
         if lockstep := self._model.failures.lockstep:
             return lockstep.checking(self._request.module, self._group)
         return contextlib.nullcontext()
+
+    def _borrowed(self, tensors: Sequence[Tensor]) -> BorrowedTensors:
+        borrowed = BorrowedTensors(tensors)
+        if borrowed and self._may_read_alone():
+            borrowed.receive_all()
+        return borrowed
 
     def _may_read_alone(self) -> bool:
         """Returns whether the model may run code on only some ranks, such as a hook."""
@@ -333,14 +379,14 @@ class Passes:
         self,
         results: Results,
         leaves: list[Tensor],
-        state: View,
+        state: TurnState,
+        random_states: list[Any],
         watched: TurnTensors,
-        containers: dict[str, Any],
     ) -> None:
         tensors, routes = results.differentiable()
         outputs = Outputs(tensors, [i for i, route in enumerate(routes) if route])
         taps, results.taps = results.taps, {}
-        self._graph = Graph(leaves, outputs, routes, state, taps, watched, containers)
+        self._graph = Graph(leaves, outputs, routes, state, random_states, taps, watched)
         if self.is_own and self._first is None:
             self._unlink_unused(leaves)
 
@@ -433,6 +479,7 @@ class Passes:
     def drop_graph(self, runs_backward: bool = False, is_checked: bool = True) -> None:
         """Frees the activations. A model that swaps its blocks needs a backward pass for that."""
         graph, self._graph = self._graph, None
+        changes, self._changes = self._changes, None
         if self.large:
             self.large.discard()
         if graph is None or self._graph_version != self._model.failures.graph_version:
@@ -445,10 +492,11 @@ class Passes:
                 uncounted(),
                 writes.muted(),
                 graph.watched.preserved(),
-                self._request.state.installed(graph.state),
+                graph.state.installed(changes, with_opaque=True),
                 gradients.at_leaves(lambda leaf, grad: None),
                 compat.without_accumulation_hooks(self._model.weights.leaves()),
             ):
+                streams.set_states(self._request.stream_device, graph.streams)
                 graph.outputs.loss(graph.outputs.zeros()).backward()
         if is_checked:
             self.check()
@@ -458,6 +506,10 @@ class Passes:
     def _has_hooks(self) -> bool:
         """Returns whether the backward pass runs hooks or autograd functions of the model."""
         return self._model.has_backward_code or any(map(_has_backward_hooks, self._request.modules))
+
+    def repeats_model_code(self) -> bool:
+        """Returns whether the backward pass may run checkpoints, hooks or autograd functions."""
+        return self._runtime in checkpoints.runtimes or self._has_hooks()
 
     def free_shards(self) -> None:
         """Frees the outputs that no rank has any longer. Each keeps its shard for a lone read."""
@@ -475,6 +527,31 @@ class Passes:
             default_dtype(dtype or surroundings.dtype),
         ):
             yield
+
+    @contextlib.contextmanager
+    def _in_present(self, state: TurnState, changes: Changes, counts: bool) -> Iterator[Edits]:
+        """Surrounds a backward pass or a derivative. See Note [Present state].
+
+        If the pass `counts`, the owner's works on the tensors of its script, as in the plain run.
+        On exit, the result has what the pass has changed in containers.
+        """
+        own = self._request.present.latest if self.is_own and counts else None
+        received = changes.edits.tensors
+        borrowed = self._borrowed(received)
+        if own:
+            pairs = zip(received, own.edits.tensors, strict=True)
+            received = [x if isinstance(x, SentLate) else original for x, original in pairs]
+            changes = changes._replace(edits=changes.edits._replace(tensors=received))
+        with state.installed(changes, with_opaque=own is None) as (_, edits):
+            yield edits
+        if any(isinstance(x, Tensor) and x.grad is not None for x in received):
+            raise UnsupportedError(
+                "a reentrant checkpoint uses a tensor that needs a gradient, and that was assigned "
+                f"after the call at {self._model.line}; pass it to the checkpoint as an argument"
+            )
+        for write in borrowed.changes():
+            if own:
+                write.apply(own.edits.tensors)
 
     def backward(
         self, grads: Grads, only: list[int] | None, random_states: list[Any], is_last: bool
@@ -496,31 +573,45 @@ class Passes:
         self.free_shards()
         request = self._request
         device = request.stream_device
-        own = only, random_states, torch.get_default_dtype(), request.inner_outputs.retained()
-        grads, (only, random_states, dtype, retained) = self._share(grads, graph, own)
-        for position in retained:
+        own = Script(
+            only,
+            random_states,
+            torch.get_default_dtype(),
+            request.inner_outputs.retained(),
+            request.present.latest,
+            self._model.backward_passes,
+        )
+        grads, script = self._share(grads, graph, own)
+        self._changes = script.changes
+        assert script.changes
+        for position in script.retained:
             graph.taps[position](functools.partial(self._retain, position))
         loss = graph.outputs.loss(self._scaled(grads, graph))
         del grads
+        # FSDP2 would wait for the gradient of an output. A later call may use only stored K/V.
+        if compat.is_fsdp(request.module):
+            compat.begin_fsdp_backward_at(loss, request.module)
 
-        # The owner's backward pass changes its buffers and attributes as in the plain run.
-        installed = request.state.installed(graph.state, with_opaque=not self.is_own)
-        arguments = _Copies(graph.containers, ())
-        with self._in_backward(dtype), self._keeping_gradients():
-            with installed as (_, edits), self._dividing(graph.leaves):
-                streams.set_states(device, random_states)
+        log = OperandLog() if self.is_split and script.is_checked else None
+        with self._in_backward(script.dtype), self._keeping_gradients():
+            present = self._in_present(graph.state, script.changes, counts=True)
+            with present as edits, self._dividing(graph.leaves):
+                streams.set_states(device, script.streams)
                 with (
                     graph.watched.watching(self.is_own) as changed,
                     peak.in_backward(self._peak, self.large if self.is_own else None),
+                    operand_log.recording(log),
                 ):
-                    self._run_backward(loss, graph.leaves, only, is_last)
+                    self._run_backward(loss, graph.leaves, script.only, is_last)
                 random_states = streams.get_states(device)
-            edits |= arguments.edits()
             results, tensors = self._send(None, edits)  # a checkpoint has assigned attributes again
             changed = self._on_owner(changed)
         if self.is_own:
             self.apply(results.unpack(tensors)[1])
         self.check()
+        if log:
+            log.add_outputs(type(request.module).__name__, [], self._model.line)
+            Operands(log, device, self._model.arithmetic, self._first).check(self._group, None)
         sums = self._sum_of_gradients(graph.leaves)
         return sums, random_states, graph.watched.hidden_writes() | changed
 
@@ -545,19 +636,20 @@ class Passes:
             scale = self._group.size if self._request.has_float16 else 1  # see `_scaled`
             self._request.inner_outputs.set_gradient(position, grad * scale)
 
-    def _share(self, grads: Grads, graph: Graph, rest: object) -> tuple[Grads, Any]:
-        """Returns the owner's `grads` and `rest`. For a large output, each gets its shard."""
+    def _share(self, grads: Grads, graph: Graph, script: Script) -> tuple[Grads, Script]:
+        """Returns the owner's `grads` and `script`. For a large output, each gets its shard."""
         sent = None
         if self.is_own:
             pairs = zip(grads, graph.routes, strict=True)
             shared = [True if route and x is not None else x for x, route in pairs]
-            sent = pack((shared, rest), "a gradient", to_send=True)
-        received = broadcast(self._group, self.owner, sent, self._request.stream_device)
-        shared, rest = received.unpack()
+            sent = pack((shared, script), "a gradient", to_send=True)
+        device = self._request.stream_device
+        received = broadcast(self._group, self.owner, sent, device, self._transfers.stand_in)
+        shared, script = received.unpack()
         for i, route in enumerate(graph.routes):
             if route and shared[i]:
                 shared[i] = route.scatter(grads[i] if self.is_own else None)
-        return shared, rest
+        return shared, script
 
     def _keeping_gradients(self) -> contextlib.AbstractContextManager[None]:
         if not self._sums_on_owner:
@@ -645,7 +737,7 @@ class Passes:
         """Makes the changes of the owner's pass to the objects of its script."""
         request = self._request
         for path, edit in sorted(edits.items()):
-            target = request.argument_containers.get(path, request.state.target(path))
+            target = request.argument_objects.get(path, request.present.target(path))
             if target is not None:
                 contents.apply(target, edit)
 
@@ -668,21 +760,6 @@ class _Copies:
 
     def written(self) -> list[int]:
         return [i for i, x in enumerate(self._tensors) if compat.write_count(x) != self._writes[i]]
-
-
-def _edits_for_script(edits: Edits, derivative: Derivative) -> Edits:
-    """Selects what the script gets of the changes during a derivative.
-
-    The graph of a tensor that a checkpoint has recomputed is gone. With `create_graph`, the hooks
-    run again in the derivative's own backward pass, which then makes their changes.
-    """
-    if derivative.create_graph:
-        return {}
-    return {
-        path: edit
-        for path, edit in edits.items()
-        if not any(x.requires_grad for x in tensors_of(contents.values_of(edit)).values())
-    }
 
 
 def _counting_writes() -> contextlib.AbstractContextManager[object]:

@@ -41,6 +41,7 @@ from seqsync.torch._split.outputs.backward_writes import ScriptTensors
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.state import present
 from seqsync.torch._split.turns import heap, other_draws, threads
 from seqsync.torch._split.turns.passes import ForwardResult, Passes
 from seqsync.torch._split.turns.request import Derivative, Request
@@ -307,12 +308,12 @@ class CallInTurns:
             tensors = apply(self, outcome.tensors, self.anchor, *request.differentiable)
         originals = {i: request.state_tensors[j] for i, j in outcome.passed_on.items()}
         given = [originals.get(i, x) for i, x in enumerate(tensors)]
+        streams.set_states(request.stream_device, request.advanced(outcome.streams))
         if request.is_derivative:
             value, edits, _ = outcome.results.unpack(given)
             self._own_turn.apply(edits)
             self._script_tensors.repeat(outcome.backward_writes, self._line)
         else:
-            streams.set_states(request.stream_device, request.advanced(outcome.streams))
             request.state.keep(outcome.state)
             for write in outcome.late_writes:
                 write.apply(request.state_tensors)
@@ -321,6 +322,10 @@ class CallInTurns:
             request.inner_outputs = outcome.results.inner
             self._script_tensors = ScriptTensors(counterparts)
             self._own_turn.apply(edits)
+            if request.has_gradients:
+                further = request.argument_objects | present.objects_in(edits, "new", request.state)
+                used = self._own_turn.further_paths
+                request.present.note_return({k: x for k, x in further.items() if k in used})
             request.forget_script()
             self.model.changing[request.module] = request.state.changing()
         return value, any(x.requires_grad for x in tensors)
@@ -477,9 +482,15 @@ class CallInTurns:
             )
         grads = [None if grad is None else lazy.computed(grad) for grad in grads]
         if not wish.accumulates:
-            return self._differentiate(grads, wish)
-        if wish.creates_graph:
-            return self._accumulate_with_graph(grads, wish)
+            serve = self._differentiate
+        else:
+            serve = self._accumulate_with_graph if wish.creates_graph else self._accumulate
+        try:
+            return serve(grads, wish)
+        finally:
+            self._request.present.end_pass(not (wish.retains_graph or self._request.is_derivative))
+
+    def _accumulate(self, grads: Grads, wish: Wish) -> Grads:
         if self.state.offer is None:
             self.model.replays.holds.end()
         elif self.state.offer.kind:
@@ -490,6 +501,10 @@ class CallInTurns:
         if self.is_of_wrapper and (scale := self.model.reducer.scale()) != 1:
             grads = [None if grad is None else grad * scale for grad in grads]
         only = None if wish.weights is None else list(wish.weights)
+        self.model.backward_passes += 1
+        unsent = self._request.present.find_changes(self.state.phase is Phase.HOLDING).unsent
+        if unsent and self._own_turn.repeats_model_code():
+            self._release(f"a new function or hook in {unsent}")
         with self._resumed():
             if self.is_optional:
                 self._on_worker(self._serve_if_all_come, grads, only)
@@ -500,7 +515,7 @@ class CallInTurns:
             self.model.short_calls.note_peak(self._request.stream_device)
         self._due = self._turns[::-1]  # for `retain_graph`
         if not wish.retains_graph:  # A loss that the script keeps must not keep its batch alive.
-            self._request.argument_containers = {}
+            self._request.argument_objects = {}
         input_grads, self._input_grads = self._input_grads, []
         return input_grads
 
@@ -632,7 +647,8 @@ class CallInTurns:
         holding.release("torch.autograd.grad")
         weights = wish.weights or {}
         inputs = len(self._request.differentiable)
-        derivative = Derivative(grads, list(weights), inputs, wish.creates_graph)
+        random_states = streams.get_states(self._request.stream_device)
+        derivative = Derivative(grads, list(weights), inputs, wish.creates_graph, random_states)
         request = self._request.with_derivative(derivative)
         if self.is_optional and not self._do_all_differentiate():
             self._check_repeatable_whole("other ranks do not call torch.autograd.grad")

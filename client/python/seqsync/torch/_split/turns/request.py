@@ -29,6 +29,7 @@ from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import OfferTerms
 from seqsync.torch._split.short.limits import Limits
+from seqsync.torch._split.state import present
 from seqsync.torch._split.state.frozen import FrozenWeights
 from seqsync.torch._split.state.large.lending import LargeCache
 from seqsync.torch._split.state.reach import Reach, is_parent, mutables_in, shown
@@ -50,6 +51,7 @@ class Derivative(NamedTuple):
     weights: list[int]  # the positions of those that are wanted, besides all inputs
     inputs: int  # their number
     create_graph: bool
+    streams: list[Any]  # the script's random states
 
 
 def pack_arguments(inputs: Inputs, device: torch.device) -> Packed:
@@ -82,10 +84,13 @@ def kept_on_rank(packed: Packed) -> list[object]:
     return [x for x in packed.references if not isinstance(x, torch.device)]
 
 
-def containers_in(inputs: Inputs) -> dict[str, Any]:
-    """Returns the arguments that a model may fill, and the containers in them, by path."""
-    found = (each for name, x in inputs.items() for each in mutables_in(f"argument {name}", x))
-    return {path: x for path, x in found if not isinstance(x, contents.OPAQUE)}
+def objects_of(inputs: Inputs) -> dict[str, Any]:
+    """Returns the mutable arguments, and the mutable objects in them, by path."""
+    return dict(each for name, x in inputs.items() for each in mutables_in(f"argument {name}", x))
+
+
+def containers_in(objects: dict[str, Any]) -> dict[str, Any]:
+    return {path: x for path, x in objects.items() if not contents.is_opaque(x)}
 
 
 class Request:
@@ -119,6 +124,7 @@ class Request:
     ) -> None:
         if fsdp1_call:  # which replaces weights
             tree.forget()
+        present.before_call()
         self.runtime = runtime
         self.module = module
         self.method = method
@@ -151,6 +157,7 @@ class Request:
         if self.is_unknown and reach.outlet:
             raise UnsupportedError(f"it may write to a {reach.outlet}, once in each turn")
         self.state = SavedState(reach, changing, cache, self.is_unknown and not self.has_gradients)
+        self.present = present.Present(self.state, self.stream_device, self._has_common_hooks)
         # Ranks may validate different weights, as before DDP has given them those of rank 0.
         lends_all = not self.has_gradients
         self.frozen = FrozenWeights(
@@ -159,12 +166,12 @@ class Request:
         lent = self.state.to_lend(runtime.group, self.stream_device)
         self._streams = streams.get_states(self.stream_device)
         state = pack((self._streams, lent), "an attribute", to_send=True)
-        self._parts = [arguments, state]
+        self._parts = [arguments, state]  # and each derivative, followed by its `Changes`
         self._are_copies = False
         # These four are the script's own objects.
         self.state_tensors = state.tensors
         self.argument_tensors = arguments.tensors
-        self.argument_containers = containers_in(inputs)
+        self.argument_objects = objects_of(inputs)
         self.differentiable: list[Tensor | None] = list(_differentiable(self._parts))
         self.differentiable_arguments = len(_differentiable([arguments]))
 
@@ -182,8 +189,10 @@ class Request:
         hints = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
         # Any refusal must follow this exchange: only then can all ranks begin the call again.
         digest = zlib.crc32(repr(reach.shapes).encode())
-        by_rank = group.numbers(digest, reach.has_queue, bool(reach.shared), *hints)
-        shapes, have_queues, *all_hints = zip(*by_rank, strict=True)
+        hooks = zlib.crc32(repr(reach.hook_counts).encode())
+        by_rank = group.numbers(digest, hooks, reach.has_queue, bool(reach.shared), *hints)
+        shapes, all_hooks, have_queues, *all_hints = zip(*by_rank, strict=True)
+        self._has_common_hooks = len(set(all_hooks)) == 1
         self.has_queue = any(have_queues)
         self.shares_containers, self.may_read_alone, self.may_observe_logits = map(any, all_hints)
         if len(set(shapes)) == 1:
@@ -240,9 +249,13 @@ class Request:
     def with_derivative(self, derivative: Derivative) -> Request:
         """Returns the request for the gradients of this call."""
         part = pack(derivative, "a gradient", to_send=True)
+        changes = pack(self.present.find_changes(is_relayed=False), "an attribute", to_send=True)
+        if derivative.create_graph:  # so its backward pass repeats it
+            changes = _copied(changes, _same_kind)
         request = copy.copy(self)
         request.inner_outputs = InnerOutputs()
-        request._parts = [*self._parts, part]
+        request._streams = derivative.streams
+        request._parts = [*self._parts, part, changes]
         request.differentiable = [*self.differentiable, *_differentiable([part])]
         return request
 
@@ -275,8 +288,8 @@ class Request:
         """Lets go of the script's arguments, once the call has returned."""
         self.state_tensors = []
         self.argument_tensors = []
-        if not self.may_fill_arguments:
-            self.argument_containers = {}
+        kept = containers_in(self.argument_objects) if self.may_fill_arguments else {}
+        self.argument_objects = kept
 
     @contextlib.contextmanager
     def trainable_as_at_call(self) -> Iterator[None]:

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._core import streams
-from seqsync.torch._models.sending.packing import Packed
+from seqsync.torch._models.sending.packing import Packed, StandIn, broadcast, pack
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Grads
 from seqsync.torch._split.model.watched import WatchedModel
@@ -31,7 +31,7 @@ from seqsync.torch._split.short import head
 from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers
 from seqsync.torch._split.turns import other_draws, threads
-from seqsync.torch._split.turns.passes import ForwardResult, Graph, Passes
+from seqsync.torch._split.turns.passes import ForwardResult, Graph, Passes, Script
 from seqsync.torch._split.turns.request import Request
 from seqsync.torch._transport.group import Group
 
@@ -95,14 +95,15 @@ class WholePasses(Passes):
         return contextlib.nullcontext()
 
     def _receive(self) -> list[Packed]:
-        shortest = self._receive_shortest() if self._all_take_part else []
+        receive = functools.partial(self._request.receive, self._shortest)
+        shortest = self._from_shortest(receive) if self._all_take_part else []
         return self._request.copy_own() if self.is_own else shortest
 
-    def _receive_shortest(self) -> list[Packed]:
+    def _from_shortest(self, receive: Callable[[StandIn], list[Packed]]) -> list[Packed]:
         """Gets its lazy tensors at once, since the ranks will then run different calls."""
         transfers = LateTransfers(self._runtime.group, self._shortest)
         transfers.are_possible = True
-        parts = self._request.receive(self._shortest, transfers.stand_in)
+        parts = receive(transfers.stand_in)
         BorrowedTensors([x for part in parts for x in part.tensors]).receive_all()
         return parts
 
@@ -119,18 +120,24 @@ class WholePasses(Passes):
             return super()._divider(leaves, later)
         return lambda _, grad: torch.zeros_like(grad)
 
-    def _share(self, grads: Grads, graph: Graph, rest: object) -> tuple[Grads, Any]:
+    def _share(self, grads: Grads, graph: Graph, script: Script) -> tuple[Grads, Script]:
         """Returns this rank's own `grads`, or zeros if it has no short call.
 
         The zeros must take the same paths as the owner's gradients, for the same collectives.
         """
         if not self._all_take_part:
-            return grads, rest
+            return grads, script
         group = self._runtime.group
-        sent = ([x is not None for x in grads], rest) if group.rank == self._shortest else None
-        are_used, shared = group.objects(sent)[self._shortest]
+        sent = None
+        if group.rank == self._shortest:
+            sent = pack(([x is not None for x in grads], script), "an attribute", to_send=True)
+        device = self._request.stream_device
+        [received] = self._from_shortest(
+            lambda x: [broadcast(group, self._shortest, sent, device, x)]
+        )
         if self.is_own:
-            return grads, rest
+            return grads, script
+        are_used, shared = received.unpack()
         return [graph.outputs.zero(i) if x else None for i, x in enumerate(are_used)], shared
 
 

@@ -147,7 +147,7 @@ class LargeState:
         """Returns the state with the entries of `owner`, in three parts.
 
         They are the contents for this rank's containers, new containers for the places at which
-        it has none that can take those contents, and all new mutable containers by path.
+        it has none that can take those contents, and all new mutable objects by path.
         """
         view: View = {}
         replaced: dict[Place, Any] = {}
@@ -164,7 +164,7 @@ class LargeState:
                         continue
                     copy = self._copy((owner, path, *chunk), device)
                     items += own.with_copies_of_graphs(copy) if own else copy.items
-                    new_objects |= copy.containers
+                    new_objects |= copy.containers | copy.opaque
                 is_dict = isinstance(outline.empty, dict)
                 saved = dict(zip(items[::2], items[1::2], strict=True)) if is_dict else items
                 if isinstance(self.snapshot.containers.get(path), type(outline.empty)):
@@ -209,6 +209,16 @@ class LargeState:
     def restore(self) -> None:
         self._save_changed(with_opaque=True)
         self.snapshot.load({}, changed=self.snapshot.changes())
+
+    def changed_containers(self) -> View:
+        with self._timed():
+            self._save_changed(with_opaque=False)
+            return self.snapshot.changes(with_opaque=False)
+
+    def inner_objects(self) -> dict[str, Any]:
+        """Returns the mutable objects inside the entries, by path."""
+        tables = (table for x in self._watched for table in (x.containers, x.opaque))
+        return {path: x for table in tables for path, x in table.items()}
 
     def _save_changed(self, with_opaque: bool) -> None:
         """Adds the objects inside the entries to the snapshot, once they have changed."""
