@@ -91,6 +91,10 @@ PLACES = {
         lambda net, notes: notes["x"].clone(),
         lambda _, notes, x: notes["x"].fill_(x),
     ),
+    "array in an argument": (
+        lambda _, notes: notes["a"][0],
+        lambda _, notes, x: notes["a"].fill(x),
+    ),
     "made by the call": (lambda net, _: net.made["gain"], lambda net, _, x: update(net.made, x)),
     "new object": (
         lambda net, notes: net.options.gain,
@@ -223,7 +227,7 @@ class Changing:
 
     def step(self, job, model, between, draw, common):
         net = job.nets[0]
-        notes = {"gain": 1.0, "x": torch.ones((), device=job.device)}
+        notes = {"gain": 1.0, "x": torch.ones((), device=job.device), "a": np.ones(2)}
 
         def change():
             for place in self.places:
@@ -340,6 +344,16 @@ class RemovedHook:
         job.train(model, loss_of)
 
 
+def hook_after_the_call(job):
+    model = job.wrap(lambda: Net(reentrant=False))
+    for step in range(3):
+        x = job.batch()
+        loss = error(model(x), x)
+        with job.nets[0].blocks[0].qkv.register_forward_hook(lambda _, x, y: y + 0.5):
+            job.backward(job.gathered(loss, step == 2), model)
+        job.step(model)
+
+
 class Caching(Block):
     def forward(self, x, cache, stores):
         q, k, v = self.qkv(x).unflatten(-1, (3, 2, -1)).permute(2, 0, 3, 1, 4)
@@ -383,3 +397,44 @@ class KeysOfTheFirstCall:
         model = job.wrap(lambda: Animator(self.has_checkpoints, self.has_units))
         with threshold(0):
             job.train(model, loss_of, steps=2)
+
+
+class BalanceLoss(torch.autograd.Function):
+    """Adds the gradient of `loss`, with a scale that the script sets after the call."""
+
+    scale = None
+
+    @staticmethod
+    def forward(ctx, x, loss):
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad, grad.new_ones(()) * BalanceLoss.scale
+
+
+class Routed(Net):
+    def run_block(self, block, x):
+        def layer(x):
+            return (block(x) * self.routes[self.stage].pop()).tanh()
+
+        x = checkpoint(layer, x, use_reentrant=False)
+        return BalanceLoss.apply(x, x.square().mean()) if block is self.blocks[0] else x
+
+
+def state_that_only_the_backward_pass_has(job):
+    """A replay drops its first graphs before the script has made them ready for that pass."""
+
+    def loss_of(x, step):
+        spare = [0.9] * step  # with which a recomputation gets further
+        net.routes = {"record": [*spare, 1.0, 1.1], "replay": [1.0, 1.1 + job.rank]}
+        net.stage = "record"
+        BalanceLoss.scale = None
+        loss = job.gathered(error(model(x), x), step != 3)
+        net.stage = "replay"
+        BalanceLoss.scale = 0.1 + job.rank
+        return loss
+
+    model = job.wrap(Routed)
+    net = job.nets[0]
+    job.train(model, loss_of, steps=4)

@@ -53,7 +53,7 @@ def test_only_a_new_closure_needs_a_replay(launch):
         return [x for x in lines if "repeats 1 of 2 forward passes" in x]
 
     (line,) = launch(main)[0]
-    assert "a new function or hook in closure" in line
+    assert "a change of closure that cannot be sent" in line
 
 
 @pytest.mark.parametrize(
@@ -105,6 +105,11 @@ def test_a_removed_hook_does_not_run_again(launch):
 
     (line,) = launch(main)[0]  # only the second loop is replayed
     assert "blocks.0.qkv._forward_hooks" in line
+
+
+@thorough
+def test_a_new_hook_runs_only_in_the_recomputation(launch):
+    launch(compare, 2, [("DDP", present.hook_after_the_call)])
 
 
 @needs("torch", "2.6", "FSDP2 on CPUs")
@@ -198,3 +203,8 @@ def what_stays_alive():
 @thorough
 def test_following_the_arguments_keeps_no_memory(launch):
     launch(what_stays_alive)
+
+
+@thorough
+def test_a_replay_needs_no_state_before_the_script_sets_it(launch):
+    launch(compare, 2, [(x, present.state_that_only_the_backward_pass_has) for x in WRAPPERS])

@@ -11,12 +11,12 @@ forward pass has ended, since that has its shards. So before each backward pass 
 owner sends what has changed, without asking who has written it or who will read it:
 
     a value in a container      is sent if it is another object than it was at the return
-    a tensor that is saved      is always sent, since a comparison would wait for the GPU
-    any other tensor            is sent if PyTorch has counted a write
+    a small buffer              is always sent, since a comparison would wait for the GPU
+    any other tensor            is sent if PyTorch has counted a write, or another pass may write
     a removed hook              is sent as its position, since the ranks have other keys for it
 
-A new closure or hook cannot be sent. Each rank then takes its own, as in a forward pass. That needs
-a replay, because in a relay the script has not come so far on the other ranks.
+A new closure, hook or module cannot be sent. Each rank then takes its own, as in a forward pass.
+That needs a replay, because in a relay the script has not come so far on the other ranks.
 
 turn_state.py makes these changes on all ranks.
 """
@@ -27,10 +27,12 @@ import enum
 import functools
 import types
 import weakref
+import zlib
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -99,9 +101,10 @@ class Present:
         self._at_return: Edits = {}  # from the contents at the call to those at the return
         self._further: dict[str, Any] = {}  # containers among the arguments, or made by the call
         self._further_paths: dict[int, str] = {}  # by id
-        self._writes: dict[str, tuple[weakref.ref[Tensor], int]] = {}  # at the return
+        self._writes: dict[str, tuple[weakref.ref[Any], int]] = {}  # at the return
         self._assigned: dict[str, Any] = {}  # the objects inside the latest changes
         self.latest: Changes | None = None
+        self.has_later_passes = False  # of any call in turns
 
     def note_return(self, further: dict[str, Any]) -> None:
         """Begins to follow the saved state, and the `further` objects of the call."""
@@ -111,8 +114,8 @@ class Present:
             edit = contents.edit_between(self._at_call(path), now)
             self._at_return[path] = _mapped(_weakly, edit)
         for path, x in (self._state.unsaved | self._state.opaque() | further).items():
-            if isinstance(x, Tensor):
-                self._writes[path] = weakref.ref(x), compat.write_count(x)
+            if isinstance(x, Tensor) or (type(x) is np.ndarray and x.size <= COPIED_ELEMENTS):
+                self._writes[path] = weakref.ref(x), _stamp(x)
 
     def _follow(self, containers: dict[str, Any]) -> None:
         self._further = containers
@@ -131,6 +134,8 @@ class Present:
         """Lets go of the latest changes, and after the last backward pass of all containers."""
         self._assigned = {}
         self.latest = None
+        for present in list(_awaiting):
+            present.has_later_passes = True
         if is_last:
             _awaiting.discard(self)
             self._follow({})
@@ -139,8 +144,7 @@ class Present:
         """Returns the script's container that gets the changes which a pass has made at `path`."""
         return self._assigned.get(path, self._further.get(path, self._state.target(path)))
 
-    def find_changes(self, is_relayed: bool) -> Changes:
-        """Returns the changes so far. If `is_relayed`, no other call has run since the return."""
+    def find_changes(self) -> Changes:
         changed = self._changed()
         edits: dict[str, Any] = {}
         for path in sorted(changed.keys() | self._at_return.keys()):
@@ -149,7 +153,7 @@ class Present:
                 edits[path] = self._edit_to_send(path, self._contents_at_return(path, now), now)
         edits = {path: edit for path, edit in edits.items() if edit}
         self._assigned = objects_in(edits, "assigned", self._state)
-        self.latest = Changes(self._packed(edits), *self._values(is_relayed), _unsent(edits))
+        self.latest = Changes(self._packed(edits), *self._values(), _unsent(edits))
         return self.latest
 
     # Containers
@@ -221,11 +225,15 @@ class Present:
 
     # Tensors, arrays and generators
 
-    def _values(self, is_relayed: bool) -> tuple[View, list[Joined]]:
+    def _values(self) -> tuple[View, list[Joined]]:
         values: View = {}
-        for path, (reference, count) in self._writes.items():
+        for path, (reference, stamp) in self._writes.items():
             x = reference()
-            if x is not None and compat.write_count(x) != count and x.grad_fn is None:
+            if x is None or _stamp(x) == stamp:
+                continue
+            if isinstance(x, np.ndarray):
+                values[path] = x
+            elif x.grad_fn is None:
                 values[path] = lazy.computed(x.detach())
         small: dict[object, dict[str, Tensor]] = defaultdict(dict)
         for path, x in self._state.opaque().items():
@@ -234,14 +242,15 @@ class Present:
             elif x.numel() <= COPIED_ELEMENTS:
                 small[x.device, x.dtype][path] = x
                 values.pop(path, None)
-            elif not is_relayed:  # PyTorch counts no write of another call's pass
+            elif self.has_later_passes:  # whose writes PyTorch does not count
                 values[path] = x.detach()
         return values, list(map(_joined, small.values()))
 
 
 def before_call() -> None:
-    """Keeps earlier calls that get no backward pass from staying in memory."""
+    """Tells the earlier calls that another one takes turns before their backward pass."""
     for present in list(_awaiting):
+        present.has_later_passes = True
         present.let_go_of_graphs()
 
 
@@ -255,6 +264,10 @@ def objects_in(edits: dict[str, Any], prefix: str, state: SavedState) -> dict[st
                 for inner_path, x in mutables_in(f"{prefix} {path}.{key}", value):
                     found.setdefault(id(x), (inner_path, x))
     return {path: x for path, x in found.values() if id(x) not in state.paths}
+
+
+def _stamp(x: Tensor | np.ndarray) -> int:
+    return compat.write_count(x) if isinstance(x, Tensor) else zlib.crc32(x.tobytes())
 
 
 def _unsent(edits: dict[str, Any]) -> str | None:

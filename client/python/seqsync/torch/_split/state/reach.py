@@ -100,6 +100,7 @@ class Reach:
         self.unvisited: str | None = None  # the path at which the search has met its limit
         self.modules: list[nn.Module] = []
         self.hook_counts: dict[str, int] = {}  # by the path of their table
+        self.without_hooks: dict[str, Any] = {}  # the other tables, by path
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
         self._machines: list[object] = []  # objects that move weights in the background
         self._seen: set[int] = set()
@@ -223,6 +224,8 @@ class Reach:
                     self.objects[f"{path}.{name}"] = hooks
                     self.hook_counts[f"{path}.{name}"] = len(hooks)
                     self._push(f"{path}.{name}", enumerate(list(hooks.values())), 0)
+                elif hooks is not None and name.endswith("hooks"):
+                    self.without_hooks[f"{path}.{name}"] = hooks
             if id(type(module)) not in self._seen:
                 self._packages.add(_packages.package_of(type(module).__module__))
                 self._add_class(type(module))

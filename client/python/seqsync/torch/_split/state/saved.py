@@ -271,6 +271,7 @@ class SavedState:
         """
         writes = {path: compat.write_count(x) for path, x in self._constants.items()}
         writes |= {path: compat.write_count(p) for path, p in self._weights.items()}
+        self._save_hook_tables()
         view, large_view = self._divided(view)
         end: View = {}
         edits: Edits = {}
@@ -284,6 +285,7 @@ class SavedState:
                 if result := self._without_own_work(path, start, edit, swap, has_failed):
                     edits[path] = result
             end.update(swap.end)
+            self._take_hook_tables()  # the hooks that a pass has added stay
 
         installed = self._snapshot.installed(view, with_opaque, before_undo=collect_edits)
         large = self.large.installed(large_view, with_opaque, end, edits)
@@ -296,6 +298,16 @@ class SavedState:
                     self._check_constants(writes, data_writes, swap.own)
                     raise
             self._check_constants(writes, data_writes, swap.own)
+
+    def _save_hook_tables(self) -> None:
+        """Saves the tables that have got their first hook since the call. Most never get one."""
+        for path, table in self._take_hook_tables().items():
+            self._snapshot.add(path, table, {})
+
+    def _take_hook_tables(self) -> dict[str, Any]:
+        tables = self._reach.without_hooks
+        filled = [path for path, x in tables.items() if x] if any(tables.values()) else []
+        return {path: tables.pop(path) for path in filled}
 
     def _divided(self, view: View) -> tuple[View, View]:
         """Returns `view` without the large containers and their entries, and the rest of it."""
@@ -332,7 +344,7 @@ class SavedState:
 
     def target(self, path: str) -> Any:
         """Returns the script's container that gets the changes which a pass has made at `path`."""
-        return self.objects.get(path, self.large.snapshot.containers.get(path))
+        return self._snapshot.containers.get(path, self.large.snapshot.containers.get(path))
 
     def _without_own_work(
         self, path: str, start: Any, edit: Edit, swap: Swap, has_failed: bool
@@ -373,6 +385,7 @@ class SavedState:
         return next((x for x in (self._snapshot, self.large.snapshot) if path in x.saved), None)
 
     def changed_containers(self) -> View:
+        self._save_hook_tables()
         return self._snapshot.changes(with_opaque=False) | self.large.changed_containers()
 
     def opaque(self) -> dict[str, Any]:

@@ -59,7 +59,7 @@ class TurnState:
         return {*snapshot.containers, *self._arrays}
 
     @contextlib.contextmanager
-    def installed(self, changes: Changes | None, with_opaque: bool) -> Iterator[tuple[View, Edits]]:
+    def installed(self, changes: Changes | None, with_opaque: bool) -> Iterator[Edits]:
         """Works as `SavedState.installed`, for the turn's state with the owner's `changes`."""
         further = StateSnapshot({})
         further.add_from(self._containers, self._containers.saved)
@@ -78,9 +78,9 @@ class TurnState:
         for path, x in assigned.items():
             if not contents.is_opaque(x) and id(x) not in known:
                 further.add(path, x, contents.read(x))
-        with self._state.installed(view, with_opaque) as (end, found):
+        with self._state.installed(view, with_opaque) as (_, found):
             with further.installed(further_view) as swap:
-                yield end, found
+                yield found
             further_edits = further.edits(further_view, swap.end)
         found.update({path: x for path, x in further_edits.items() if contents.is_change(x)})
 

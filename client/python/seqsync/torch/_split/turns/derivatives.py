@@ -49,7 +49,7 @@ def noting_writes(state: SavedState, is_on: bool) -> Iterator[list[str]]:
 
 def warn_of_second_graph(line: str) -> None:
     warn(
-        f"the call at {line} is differentiated with create_graph=True, and has hooks, or "
+        f"the call at {line} is differentiated with create_graph=True, and has gradient hooks or "
         "checkpoints that change the model's state. They run in two graphs instead of one, which "
         "can change the weights; check the run with seqsync-compare",
         key="second graph",

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from seqsync._patching import patched
-from seqsync.errors import UnsupportedError
+from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.gpu.cudnn_plans import Choices
 from seqsync.torch._core.runtime import History
@@ -80,7 +80,7 @@ class Script(NamedTuple):
     streams: list[Any]
     dtype: torch.dtype  # the default one
     retained: list[int]  # the positions of the outputs that retain their gradient
-    changes: Changes | None  # which a rank has once it is in `backward()`
+    changes: Changes | None  # None on a rank that is still inside its call
     number: int  # of this backward pass through the model
 
     @property
@@ -133,7 +133,7 @@ class Passes:
         self._graph: Graph | None = None
         self._graph_version = model.failures.graph_version
         self.further_paths: set[str] = set()  # of the `TurnState`, which its graph may read
-        self._changes: Changes | None = None  # that the latest backward pass has got
+        self.changes: Changes | None = None  # of the latest backward pass, for a repeat
         self._history: History | None = None  # before the first forward pass
         self._kernels: Choices = {}  # for attention, which that pass has made
         self._first: Operands | None = None  # of that pass
@@ -318,10 +318,12 @@ class Passes:
         for part, since in zip(wanted, changes, strict=True):
             derivative = part.unpack()
             # With a graph, the derivative's own backward pass repeats it and makes its changes.
-            counts = not derivative.create_graph
+            keeps_changes = not derivative.create_graph
             with (
-                self._in_present(turn_state, since.unpack(), counts) as edits,
-                derivatives.noting_writes(request.state, self.is_own and not counts) as written,
+                self._in_present(turn_state, since.unpack(), keeps_changes) as edits,
+                derivatives.noting_writes(
+                    request.state, self.is_own and not keeps_changes
+                ) as written,
                 watched.watching(self.is_own) as by_hooks,
                 operand_log.recording(log),
             ):
@@ -479,7 +481,6 @@ class Passes:
     def drop_graph(self, runs_backward: bool = False, is_checked: bool = True) -> None:
         """Frees the activations. A model that swaps its blocks needs a backward pass for that."""
         graph, self._graph = self._graph, None
-        changes, self._changes = self._changes, None
         if self.large:
             self.large.discard()
         if graph is None or self._graph_version != self._model.failures.graph_version:
@@ -492,12 +493,12 @@ class Passes:
                 uncounted(),
                 writes.muted(),
                 graph.watched.preserved(),
-                graph.state.installed(changes, with_opaque=True),
+                graph.state.installed(self.changes, with_opaque=True),
                 gradients.at_leaves(lambda leaf, grad: None),
                 compat.without_accumulation_hooks(self._model.weights.leaves()),
             ):
                 streams.set_states(self._request.stream_device, graph.streams)
-                graph.outputs.loss(graph.outputs.zeros()).backward()
+                _run_without_gradients(graph.outputs)
         if is_checked:
             self.check()
             del graph
@@ -529,20 +530,22 @@ class Passes:
             yield
 
     @contextlib.contextmanager
-    def _in_present(self, state: TurnState, changes: Changes, counts: bool) -> Iterator[Edits]:
+    def _in_present(
+        self, state: TurnState, changes: Changes, keeps_changes: bool
+    ) -> Iterator[Edits]:
         """Surrounds a backward pass or a derivative. See Note [Present state].
 
-        If the pass `counts`, the owner's works on the tensors of its script, as in the plain run.
+        With `keeps_changes`, the owner works on the tensors of its script, as in the plain run.
         On exit, the result has what the pass has changed in containers.
         """
-        own = self._request.present.latest if self.is_own and counts else None
+        own = self._request.present.latest if self.is_own and keeps_changes else None
         received = changes.edits.tensors
         borrowed = self._borrowed(received)
         if own:
             pairs = zip(received, own.edits.tensors, strict=True)
             received = [x if isinstance(x, SentLate) else original for x, original in pairs]
             changes = changes._replace(edits=changes.edits._replace(tensors=received))
-        with state.installed(changes, with_opaque=own is None) as (_, edits):
+        with state.installed(changes, with_opaque=own is None) as edits:
             yield edits
         if any(isinstance(x, Tensor) and x.grad is not None for x in received):
             raise UnsupportedError(
@@ -582,7 +585,7 @@ class Passes:
             self._model.backward_passes,
         )
         grads, script = self._share(grads, graph, own)
-        self._changes = script.changes
+        self.changes = script.changes
         assert script.changes
         for position in script.retained:
             graph.taps[position](functools.partial(self._retain, position))
@@ -594,7 +597,7 @@ class Passes:
 
         log = OperandLog() if self.is_split and script.is_checked else None
         with self._in_backward(script.dtype), self._keeping_gradients():
-            present = self._in_present(graph.state, script.changes, counts=True)
+            present = self._in_present(graph.state, script.changes, keeps_changes=True)
             with present as edits, self._dividing(graph.leaves):
                 streams.set_states(device, script.streams)
                 with (
@@ -760,6 +763,18 @@ class _Copies:
 
     def written(self) -> list[int]:
         return [i for i, x in enumerate(self._tensors) if compat.write_count(x) != self._writes[i]]
+
+
+def _run_without_gradients(outputs: Outputs) -> None:
+    """Runs a backward pass that the plain run lacks, so an error of the model must not end the run.
+
+    The script may set up the state for its backward pass only after the call.
+    """
+    try:
+        outputs.loss(outputs.zeros()).backward()
+    except Exception as error:
+        if isinstance(error, Error | torch.cuda.OutOfMemoryError):
+            raise
 
 
 def _counting_writes() -> contextlib.AbstractContextManager[object]:

@@ -502,9 +502,9 @@ class CallInTurns:
             grads = [None if grad is None else grad * scale for grad in grads]
         only = None if wish.weights is None else list(wish.weights)
         self.model.backward_passes += 1
-        unsent = self._request.present.find_changes(self.state.phase is Phase.HOLDING).unsent
+        unsent = self._request.present.find_changes().unsent
         if unsent and self._own_turn.repeats_model_code():
-            self._release(f"a new function or hook in {unsent}")
+            self._release(f"a change of {unsent} that cannot be sent to the other ranks")
         with self._resumed():
             if self.is_optional:
                 self._on_worker(self._serve_if_all_come, grads, only)
@@ -598,6 +598,7 @@ class CallInTurns:
         heap.trim(self._request.device)
         if self._unstarted and (not self.model.has_repeated or self._must_check_queue(turn)):
             self._repeat_once(turn)
+        turn.changes = None
 
     def _must_check_queue(self, turn: Passes) -> bool:
         """Returns whether to repeat a turn of a model with a queue, in its calls 1, 4, 9 and so on.

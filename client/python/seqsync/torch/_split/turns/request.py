@@ -249,7 +249,7 @@ class Request:
     def with_derivative(self, derivative: Derivative) -> Request:
         """Returns the request for the gradients of this call."""
         part = pack(derivative, "a gradient", to_send=True)
-        changes = pack(self.present.find_changes(is_relayed=False), "an attribute", to_send=True)
+        changes = pack(self.present.find_changes(), "an attribute", to_send=True)
         if derivative.create_graph:  # so its backward pass repeats it
             changes = _copied(changes, _same_kind)
         request = copy.copy(self)
