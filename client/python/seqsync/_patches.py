@@ -1029,6 +1029,12 @@ def reductions(reduce: Function) -> None:
         setattr(group_class, name, around(getattr(group_class, name), reduce))
 
 
+@installs(_COMPARE, "torch.nn:Module.hooks")
+def layer_outputs(hook: Function) -> None:
+    """Adds errors of the size of rounding to the outputs of layers, in the perturbed run."""
+    sys.modules["torch.nn.modules.module"].register_module_forward_hook(hook)
+
+
 @installs(_COMPARE, "sys:audit_hooks")
 def audit_hook(hook: Function) -> None:
     """Sees Python's own changes of files where no seccomp filter does."""

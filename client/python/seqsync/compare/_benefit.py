@@ -10,6 +10,7 @@ from seqsync.compare.runs import CommandRun
 _NOTABLE_RATIO = 0.9  # of the peaks
 _NOTABLE_SHARE = 0.1  # of a peak
 _DOMINANT_SHARE = 0.6
+_TRAINING_BYTES_MIN = 256 << 20  # that training adds; seqsync's own memory hides a saving in less
 
 
 def saves_memory(plain: CommandRun, split: CommandRun) -> bool | None:
@@ -29,6 +30,11 @@ def sentence(plain: CommandRun, split: CommandRun) -> str:
         if after.peak_bytes + added >= _NOTABLE_RATIO * before.peak_bytes:
             text += f", but {size_text(added)} more are in use outside PyTorch, as by NCCL"
         return text
+    if (added := before.peak_bytes - before.start_bytes) < _TRAINING_BYTES_MIN:
+        return (
+            "The model or the samples are too small to show a saving: training adds only "
+            f"{size_text(added)} to the plain run's memory"
+        )
     subject = "splitting" if after.auto else "the variable"
     return (
         f"But {subject} {'hardly helps' if ratio < 1 else 'does not help'} here: the peak of "

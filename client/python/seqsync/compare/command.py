@@ -111,10 +111,12 @@ def _problem_of_report(path: Path | None) -> str | None:
     return None if is_writable and not path.is_dir() else f"--report: cannot write to {path}"
 
 
-def _run(runner: Runner, name: str, split: str | None, has_dropout: bool) -> CommandRun:
+def _run(
+    runner: Runner, name: str, split: str | None, has_dropout: bool, is_perturbed: bool = False
+) -> CommandRun:
     if not has_dropout:
         name += " without dropout"
-    run = runner.run(name, split, has_dropout)
+    run = runner.run(name, split, has_dropout, is_perturbed)
     if run.ending in (Ending.FAILED, Ending.TIMED_OUT):
         print(_cause(run.output), file=sys.stderr, flush=True)
     return run
@@ -132,7 +134,7 @@ def _cause(output: str) -> str:
 class _Outcome(NamedTuple):
     verdict: RunVerdict
     runs: list[CommandRun]  # the first plain run, and any split run and second plain run
-    judged: list[CommandRun]  # the runs in those three roles on which the verdict rests
+    judged: list[CommandRun]  # the runs in those roles that were judged, and any perturbed run
 
 
 def _compare(runner: Runner, split: str, has_dropout: bool = True) -> _Outcome:
@@ -143,6 +145,8 @@ def _compare(runner: Runner, split: str, has_dropout: bool = True) -> _Outcome:
     outcome = _Outcome(verdict.judge(*runs), runs, runs)
     if outcome.verdict.needs_second_run:
         outcome = _with_second_run(runner, *runs)
+    if outcome.verdict.needs_perturbed_run:
+        outcome = _with_perturbed_run(runner, outcome)
     if outcome.verdict.has_other_masks and has_dropout:
         runner.say("the split run has other dropout masks, so both are repeated without dropout")
         repeated = _compare(runner, split, has_dropout=False)
@@ -187,6 +191,17 @@ def _with_second_run(runner: Runner, plain: CommandRun, split: CommandRun) -> _O
     elif later.kind is not VerdictKind.SAME and not (is_undecided and later.has_other_masks):
         return outcome
     return _Outcome(later._replace(files=later.files or tuple(second.read)), runs, judged)
+
+
+def _with_perturbed_run(runner: Runner, outcome: _Outcome) -> _Outcome:
+    runner.say("a plain run with errors of the size of rounding shows if the model amplifies them")
+    has_dropout = outcome.judged[0].has_dropout
+    perturbed = _run(runner, "perturbed run", None, has_dropout, is_perturbed=True)
+    judged = [*outcome.judged, perturbed]
+    result = verdict.judge(*judged)
+    return _Outcome(
+        result._replace(files=result.files or outcome.verdict.files), outcome.runs, judged
+    )
 
 
 def _exit_on(number: int, _frame: object) -> NoReturn:

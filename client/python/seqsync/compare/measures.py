@@ -78,6 +78,17 @@ def buffer_differences(plain: CommandRun, other: CommandRun, index: int) -> dict
     return found
 
 
+def skipped_buffers(plain: CommandRun) -> list[str]:
+    """Returns the buffers that the probe has not read, and the groups that are not finite."""
+    names = []
+    for buffers in plain.buffers.values():
+        names += buffers.skipped
+        for group in buffers.groups.values():
+            if not all(math.isfinite(x) for projection in group.values() for x in projection):
+                names += group
+    return list(dict.fromkeys(names))
+
+
 def _buffers_of_rank(plain: BuffersOfStep, other: BuffersOfStep) -> Iterator[tuple[str, float]]:
     """Yields the names and the difference of each group's changed buffers.
 

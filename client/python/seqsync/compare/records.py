@@ -23,6 +23,7 @@ class ProbeRequest(NamedTuple):
     steps: int
     pid: int  # of seqsync-compare
     has_dropout: bool = True  # or else the probe turns it off
+    is_perturbed: bool = False  # the probe adds errors of the size of rounding
 
     def encoded(self) -> str:
         return json.dumps(self)
@@ -99,6 +100,7 @@ class RankRecord:
     # gradients, and a split run that of the models which it has split.
     rounding_precision: str | None = None
     peak_phase: str = PeakPhase.FORWARD
+    start_bytes: int = 0  # in use before training
     forward_bytes: int = 0  # in use when a backward pass begins
     resting_bytes: int = 0  # in use after a step
     outside_bytes: int = 0  # of its GPU, that CUDA, NCCL and other processes have after a step
@@ -162,6 +164,7 @@ class BuffersOfStep(NamedTuple):
 
     groups: dict[str, dict[str, Projection]]  # by group and name
     written: dict[str, Projection]  # by name, with zeros for the elements that have not changed
+    skipped: list[str]  # the names of those that are too large, or cannot be read
 
     def write(self, folder: str, update: Update) -> None:
         _path_of(Path(folder), update, "buffers").write_text(json.dumps(self))

@@ -19,6 +19,7 @@ from seqsync.compare.verdict import ROUNDING, RunVerdict, VerdictKind, begin_ali
 _WIDTH = 100
 _STEP_LINES = 6  # on the screen, with the table's head and foot
 _DETAIL_LINES = 5
+_BUFFER_NAMES = 3  # in the verdict; the report has all
 
 
 def text(
@@ -30,6 +31,7 @@ def text(
     """`runs` has the plain run, and then any split run and second plain run.
 
     `judged` has the runs in these roles on which the verdict rests, if they are other ones.
+    Any perturbed run follows them.
     If `rest` names a file with the full text, long parts are cut to fit on a screen.
     """
     judged = judged or runs
@@ -82,7 +84,13 @@ def _reason(verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[Co
         elif judged[0].read:
             cause = "the later runs seem to have resumed from the first"
         sentences.append(f"The second plain run is the reference, since {cause}")
+    if verdict.tolerances and (skipped := measures.skipped_buffers(judged[0])):
+        names = ", ".join(skipped[:_BUFFER_NAMES])
+        if len(skipped) > _BUFFER_NAMES:
+            names += f" and {len(skipped) - _BUFFER_NAMES} more"
+        sentences.append(f"These buffers were skipped for their size, type or values: {names}")
     if verdict.kind is VerdictKind.SAME:
+        sentences.append(_tolerance_sentence(verdict))
         sentences.append(_benefit.sentence(*_measured(runs, judged)))
         sentences.append(
             "Only these steps were compared: not validation, sampling, checkpoints or later batches"
@@ -92,6 +100,19 @@ def _reason(verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[Co
                 "Calls without gradients could run whole; SEQSYNC_SPLIT_ABOVE=0 splits them too"
             )
     return ". ".join(sentences)
+
+
+def _tolerance_sentence(verdict: RunVerdict) -> str:
+    gradients = [x.gradient for x in verdict.tolerances]
+    changes = [x.change for x in verdict.tolerances]
+    return (
+        f"The tolerance was {_range_text(gradients)} for a gradient, and {_range_text(changes)} "
+        "for a weight change"
+    )
+
+
+def _range_text(values: list[float]) -> str:
+    return " to ".join(dict.fromkeys([f"{min(values):.2g}", f"{max(values):.2g}"]))
 
 
 def _auto_sentence(model: AutoChoices) -> str:
@@ -109,7 +130,7 @@ def _aligned(rows: list[list[str]], gap: str = "   ") -> list[str]:
 
 
 def _step_table(runs: Sequence[CommandRun]) -> list[str]:
-    plain, split, *second = map(measures.steps_of, runs)
+    plain, split, *second = map(measures.steps_of, runs[:3])
     rows = [["step", "learning rate", "samples", "gradient differs by", "weight change differs by"]]
     rows[0].append("worst tensor")
     tensors = _tensors.TensorComparison(*runs[:2])
@@ -207,6 +228,8 @@ def as_json(
         "reason": _reason(verdict, runs, judged),
         "saves_memory": _benefit.saves_memory(*_measured(runs, judged)) if split_run else None,
         "rounding_precision": measures.rounding_precision(*judged) if records else None,
+        "tolerances": [tolerance._asdict() for tolerance in verdict.tolerances],
+        "skipped_buffers": measures.skipped_buffers(judged[0]),
         **_split_json(split, _measured(runs, judged)[-1]),
         "ranks": len(ranks),
         "versions": {"seqsync": seqsync.__version__, **versions},

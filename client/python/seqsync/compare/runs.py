@@ -83,11 +83,13 @@ class Runner:
     _restored: list[Path] = field(default_factory=list)
     _changed: list[Path] = field(default_factory=list)  # and not restored
 
-    def run(self, name: str, split: int | str | None, has_dropout: bool = True) -> CommandRun:
+    def run(
+        self, name: str, split: str | None, has_dropout: bool = True, is_perturbed: bool = False
+    ) -> CommandRun:
         """Runs the command with SEQSYNC_SPLIT set to `split`, or without seqsync's variables."""
         folder = self.folder / name.replace(" ", "-")
         folder.mkdir()
-        request = ProbeRequest(str(folder), self.steps, os.getpid(), has_dropout)
+        request = ProbeRequest(str(folder), self.steps, os.getpid(), has_dropout, is_perturbed)
         guard = Guard(folder, self._created, self.overwritable)
         kills_before = _kills_for_memory()
         started = time.time()

@@ -2,6 +2,10 @@
 
 A split call adds in another order, so it rounds differently. How much that may change a gradient
 follows from the precision, and from how much two plain runs differ.
+
+Some models amplify rounding, which a plain run with errors of that size shows: the perturbed run.
+It never widens a limit, since a fault could hide below the amplified errors. It only makes a
+difference undecided that would otherwise count as a fault.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ from seqsync.compare.runs import CommandRun, Ending
 ROUNDING = {"float32": 1e-3, "tf32": 2e-2, "float16": 2e-2, "bfloat16": 1e-1}
 _NOISE_FACTOR = 2  # a limit is at least so many times the difference of two plain runs
 _FAULT_FACTOR = 3  # a difference of so many times its limit is a fault; less is undecided
+_AMPLIFIED_FACTOR = 4  # up to so many times the perturbed run's difference is no fault either
 _SCALE_SHARE = 1 / 3  # of a gradient's limit, by which a common factor may differ from 1
 _GRADIENT_MAX = 0.25  # greater differences never count as the same, whatever the limit
 _CHANGE_MAX = 0.5
@@ -38,12 +43,22 @@ class VerdictKind(enum.IntEnum):
     UNDECIDED = 2
 
 
+class Tolerance(NamedTuple):
+    """The greatest relative differences that pass in one step."""
+
+    gradient: float
+    change: float
+
+
 class RunVerdict(NamedTuple):
     kind: VerdictKind
     reason: str  # it goes into the report, and so has no paths
     needs_second_run: bool = False  # a second plain run could change the outcome
     has_other_masks: bool = False  # runs without dropout could change it
     files: tuple[Path, ...] = ()  # those of which the reason speaks
+    needs_perturbed_run: bool = False  # amplified rounding could explain the difference
+    is_amplified: bool = False  # the perturbed run differs about as much
+    tolerances: tuple[Tolerance, ...] = ()  # of the steps whose numbers were judged
 
 
 def _undecided(reason: str) -> RunVerdict:
@@ -52,6 +67,26 @@ def _undecided(reason: str) -> RunVerdict:
 
 def _different(reason: str) -> RunVerdict:
     return RunVerdict(VerdictKind.DIFFERENT, reason, needs_second_run=True)
+
+
+def _beyond_rounding(reason: str) -> RunVerdict:
+    return _different(reason)._replace(needs_perturbed_run=True)
+
+
+def _is_amplified(found: float, amplified: float) -> bool:
+    """Both are differences from the plain run: that of the split run and of the perturbed run."""
+    return found <= _AMPLIFIED_FACTOR * amplified
+
+
+def _if_amplified(text: str, found: float, amplified: float) -> RunVerdict | None:
+    if not _is_amplified(found, amplified):
+        return None
+    reason = (
+        f"{text}. But the model amplifies rounding: errors of that size change the plain run by "
+        f"{amplified:.2g} there, which could hide a fault. Try a much lower learning rate, larger "
+        "batches or fewer --steps"
+    )
+    return RunVerdict(VerdictKind.UNDECIDED, reason, is_amplified=True)
 
 
 def obstacle_of_plain_run(plain: CommandRun) -> RunVerdict | None:
@@ -135,20 +170,27 @@ def begin_alike(a: CommandRun, b: CommandRun) -> bool:
     return not difference(first, second) > _START_MAX  # NaN is reported later
 
 
-def judge(plain: CommandRun, split: CommandRun, second: CommandRun | None = None) -> RunVerdict:
-    """`second` is another plain run. Without it, the verdict says whether one is needed."""
+def judge(
+    plain: CommandRun,
+    split: CommandRun,
+    second: CommandRun | None = None,
+    perturbed: CommandRun | None = None,
+) -> RunVerdict:
+    """The last two are other plain runs. Without them, the verdict says whether they are needed."""
     if plain.ending is Ending.OUT_OF_MEMORY:
         return _without_plain_run(plain, split)
     if split.ending is Ending.FINISHED and not split.steps and not split.read and plain.steps:
         return _undecided("the split run has ended without a step; it may have resumed")
-    for run in filter(None, (plain, split, second)):
+    for run in filter(None, (plain, split, second, perturbed)):
         if obstacle := _obstacle(run):
             return obstacle
-    findings = list(_Judge(plain, split, second).findings())
-    if findings:
+    comparison = _Judge(plain, split, second, perturbed)
+    if findings := list(comparison.findings()):
         faults = [finding for finding in findings if finding.kind is VerdictKind.DIFFERENT]
-        return (faults or findings)[0]
-    return _nothing_compared(plain, split) or _same(plain, split, second)
+        verdict = (faults or findings)[0]
+    else:
+        verdict = _nothing_compared(plain, split) or _same(plain, split, second)
+    return verdict._replace(tolerances=tuple(comparison.tolerances))
 
 
 def _without_plain_run(plain: CommandRun, split: CommandRun) -> RunVerdict:
@@ -182,11 +224,14 @@ def _nothing_compared(plain: CommandRun, split: CommandRun) -> RunVerdict | None
 def _same(plain: CommandRun, split: CommandRun, second: CommandRun | None) -> RunVerdict:
     steps = "1 step" if plain.steps == 1 else f"{plain.steps} steps"
     precision = measures.rounding_precision(plain, split)
-    if second and any(_Judge(plain, split, None).findings()):
+    if second and any(_Judge(plain, split, None, None).findings()):
         within = "but two plain runs differ too, and the split run by no more than they allow"
     else:
         within = f"up to rounding in {precision}"
     reason = f"the split run has the plain run's weights in {steps}, {within}"
+    pairs = zip(measures.steps_of(plain), measures.steps_of(split), strict=True)
+    if any(a.checksums != b.checksums for a, b in pairs):
+        reason += ". The samples are not bitwise equal, as when a split encoder computes them"
     if plain.steps == 1 and any(x.groups for x in plain.buffers.values()):
         reason += ". Comparing the buffers needs at least 2 steps"
     limit = _TENSOR_FACTOR * ROUNDING[precision]
@@ -200,10 +245,19 @@ def _same(plain: CommandRun, split: CommandRun, second: CommandRun | None) -> Ru
 
 class _Aspect(NamedTuple):
     name: str
-    runs: list[Projection]  # plain, split, and plain again
+    runs: list[Projection]  # plain, split, second and perturbed
     limit: float
     most: float
     scale_limit: float
+
+    @property
+    def noise(self) -> float:
+        plain, _, second, _ = self.runs
+        return difference(plain, second)
+
+    @property
+    def tolerance(self) -> float:
+        return min(max(self.limit, _NOISE_FACTOR * self.noise), self.most)
 
 
 def _aspects(number: int, limit: float, *steps: StepOfRun) -> Iterator[_Aspect]:
@@ -212,7 +266,7 @@ def _aspects(number: int, limit: float, *steps: StepOfRun) -> Iterator[_Aspect]:
     gradient = f"the gradient of step {number}"
     yield _Aspect(gradient, [step.gradient for step in steps], limit, _GRADIENT_MAX, scale_limit)
     norms = [step.norms for step in steps]
-    if len(set(map(len, norms))) == 1:  # or else one run was ended before it noted the last
+    if len(set(map(len, norms[:3]))) == 1:  # or else one run was ended before it noted the last
         yield _Aspect(f"{gradient} before clipping", norms, limit, _GRADIENT_MAX, scale_limit)
     # Adam moves a weight by the sign of its gradient, which rounding can flip if it is small.
     limit_of_change = 1.5 * math.sqrt(limit)
@@ -224,13 +278,22 @@ def _aspects(number: int, limit: float, *steps: StepOfRun) -> Iterator[_Aspect]:
 class _Judge:
     """Compares one aspect after another. Where two plain runs differ, it leaves that aspect out."""
 
-    def __init__(self, plain: CommandRun, split: CommandRun, second: CommandRun | None) -> None:
+    def __init__(
+        self,
+        plain: CommandRun,
+        split: CommandRun,
+        second: CommandRun | None,
+        perturbed: CommandRun | None,
+    ) -> None:
+        self.tolerances: list[Tolerance] = []  # that `findings` has applied
         self._plain = measures.steps_of(plain)
         self._split = measures.steps_of(split)
         self._second = measures.steps_of(second or plain)
-        self._runs = plain, split, second or plain
+        self._perturbed = measures.steps_of(perturbed or plain)
+        self._runs = plain, split, second or plain, perturbed or plain
         self._tensors = _tensors.TensorComparison(plain, split)
         self._noise = _tensors.TensorComparison(plain, second or plain)
+        self._amplified = _tensors.TensorComparison(plain, perturbed or plain)
         self._precision = measures.rounding_precision(plain, split)
         self._has_other_masks = measures.has_other_masks(split)
 
@@ -244,20 +307,22 @@ class _Judge:
             return
         yield from self._schedule()
         drift = 0.0  # the differences of the earlier steps' changes
-        steps = zip(self._plain, self._split, self._second, strict=False)
-        for number, (plain, split, second) in enumerate(steps, 1):
+        steps = zip(self._plain, self._split, self._second, self._perturbed, strict=False)
+        for number, (plain, split, second, perturbed) in enumerate(steps, 1):
             # Once the weights differ, so do the gradients and the buffers.
             limit = ROUNDING[self._precision] + drift
             drift += difference(plain.change, split.change)
-            finding = self._samples(number, plain, split, second)
-            if finding := finding or self._numbers(number, limit, plain, split, second):
-                yield finding
-                return
+            aspects = list(_aspects(number, limit, plain, split, second, perturbed))
+            self.tolerances.append(Tolerance(aspects[0].tolerance, aspects[-1].tolerance))
+            for finding in filter(None, self._numbers(number, limit, aspects)):
+                yield self._with_samples(number, finding)
+                if not finding.is_amplified:  # or else a fault may still exceed the rounding
+                    return
             if finding := self._worst_buffer(number, limit):
                 yield finding
 
     def _start(self) -> RunVerdict | None:
-        plain, split, second = self._runs
+        plain, split, second, _ = self._runs
         if not begin_alike(plain, second):
             if second.read:
                 return _resumed(second if begin_alike(plain, split) or not split.read else split)
@@ -266,7 +331,12 @@ class _Judge:
                 "remote store, or draw its weights with a seed of its own choice"
             )
         if not begin_alike(plain, split):
-            return _different("the split run begins with other weights")
+            # A script may initialize weights from the activations of a first batch.
+            weights = self._plain[0].weights
+            found = difference(weights, self._split[0].weights)
+            amplified = difference(weights, self._perturbed[0].weights)
+            text = "the split run begins with other weights"
+            return _if_amplified(text, found, amplified) or _beyond_rounding(text)
         if not _tensors.have_equal_layouts(plain, split):
             return _different("the optimizer of the split run has other tensors")
         return None
@@ -282,7 +352,7 @@ class _Judge:
 
     def _schedule(self) -> Iterator[RunVerdict]:
         """These do not depend on rounding or on random numbers."""
-        if len(self._plain) != len(self._second):
+        if not len(self._plain) == len(self._second) == len(self._perturbed):
             yield _undecided("two plain runs make different numbers of steps")
         elif len(self._plain) != len(self._split):
             counts = f"{len(self._split)}, and the plain run {len(self._plain)}"
@@ -305,28 +375,26 @@ class _Judge:
             else:
                 yield _undecided(f"two plain runs have different learning rates in step {number}")
 
-    def _samples(
-        self, number: int, plain: StepOfRun, split: StepOfRun, second: StepOfRun
-    ) -> RunVerdict | None:
-        if plain.checksums == split.checksums or plain.checksums != second.checksums:
-            return None
-        has_later_batches = number > 1 or plain.batches > len(plain.checksums)
-        if self._has_other_masks and has_later_batches:  # masks change all later random numbers
-            return self._other_masks()
-        return _different(f"step {number} has other samples in the split run")
-
     def _numbers(
-        self, number: int, limit: float, plain: StepOfRun, split: StepOfRun, second: StepOfRun
-    ) -> RunVerdict | None:
-        finding = None
-        for aspect in _aspects(number, limit, plain, split, second):
-            finding = finding or self._within(aspect)
-        finding = self._multiple() or finding or self._worst_tensor(number, limit)
-        if finding and plain.checksums != second.checksums:
+        self, number: int, limit: float, aspects: list[_Aspect]
+    ) -> Iterator[RunVerdict | None]:
+        yield self._multiple()
+        for aspect in aspects:
+            yield self._within(number, aspect)
+        yield self._worst_tensor(number, limit)
+
+    def _with_samples(self, number: int, finding: RunVerdict) -> RunVerdict:
+        """Checksums only explain a finding, since rounding changes samples that a model makes."""
+        runs = self._plain, self._split, self._second, self._perturbed
+        plain, split, second, perturbed = (steps[number - 1].checksums for steps in runs)
+        if plain != second:
             return _undecided(
                 f"two plain runs have different samples in step {number}; give the data a fixed "
                 "seed. The steps and learning rates are equal"
             )
+        if plain == perturbed != split and not finding.has_other_masks:
+            cause = f"step {number} has other samples in the split run"
+            return finding._replace(reason=f"{cause}, and {finding.reason}")
         return finding
 
     def _multiple(self) -> RunVerdict | None:
@@ -341,18 +409,19 @@ class _Judge:
         name, factor = max(found, key=lambda multiple: abs(multiple.factor - 1))
         size = f"{factor:.3g} times the plain run's" if factor else "0, unlike the plain run's"
         others = f"; {len(found)} tensors have such a fault" if len(found) > 1 else ""
-        return _different(f"the gradient of {name} is {size}{others}")
+        text = f"the gradient of {name} is {size}{others}"
+        amplified = self._amplified.differences(0).get(name, 0)
+        return _if_amplified(text, abs(factor - 1), amplified) or _beyond_rounding(text)
 
     def _worst_tensor(self, number: int, limit: float) -> RunVerdict | None:
-        differences = self._tensors.differences(number - 1)
-        noise = self._noise.differences(number - 1)
-        return self._worst("gradient", number, limit, differences, noise)
+        comparisons = self._tensors, self._noise, self._amplified
+        differences = (x.differences(number - 1) for x in comparisons)
+        return self._worst("gradient", number, limit, *differences)
 
     def _worst_buffer(self, number: int, limit: float) -> RunVerdict | None:
-        plain, split, second = self._runs
-        differences = measures.buffer_differences(plain, split, number - 1)
-        noise = measures.buffer_differences(plain, second, number - 1)
-        return self._worst("value", number, limit, differences, noise)
+        plain, *others = self._runs
+        differences = (measures.buffer_differences(plain, x, number - 1) for x in others)
+        return self._worst("value", number, limit, *differences)
 
     def _worst(
         self,
@@ -361,42 +430,54 @@ class _Judge:
         limit_of_all: float,
         differences: dict[str, float],
         noise: dict[str, float],
+        of_perturbed: dict[str, float],
     ) -> RunVerdict | None:
         limit = _TENSOR_FACTOR * limit_of_all
-        beyond = {
-            name: found
-            for name, found in differences.items()
-            if found > min(max(limit, _NOISE_FACTOR * noise.get(name, 0)), _TENSOR_MAX)
+        tolerances = {
+            name: min(max(limit, _NOISE_FACTOR * noise.get(name, 0)), _TENSOR_MAX)
+            for name in differences
         }
+        beyond = {name: found for name, found in differences.items() if found > tolerances[name]}
         if not beyond:
             return None
         if self._has_other_masks:
             return self._other_masks()
-        name = max(beyond, key=beyond.__getitem__)
-        text = f"the {what} of {name} differs by {beyond[name]:.2g} of its norm in step {number}"
-        if beyond[name] <= _FAULT_FACTOR * _NOISE_FACTOR * noise.get(name, 0):
+        least = self._amplified_in_gradient(number)
+        amplified = {name: max(least, of_perturbed.get(name, 0)) for name in beyond}
+        unexplained = [name for name in beyond if not _is_amplified(beyond[name], amplified[name])]
+        name = max(unexplained or beyond, key=beyond.__getitem__)
+        found = beyond[name]
+        text = f"the {what} of {name} differs by {found:.2g} of its norm in step {number}"
+        text += f" (tolerance {tolerances[name]:.2g})"
+        if found <= _FAULT_FACTOR * _NOISE_FACTOR * noise.get(name, 0):
             return _undecided(f"{text}, but by {noise[name]:.2g} between two plain runs too")
+        if finding := _if_amplified(text, found, amplified[name]):
+            return finding
         # In fewer bits, rounding can send a token to another expert, and so change a whole tensor.
-        if self._precision == "float32" and beyond[name] > _FAULT_FACTOR * limit:
-            return _different(text)
+        if self._precision == "float32" and found > _FAULT_FACTOR * limit:
+            return _beyond_rounding(text)
         return self._doubtful(f"{text}, which is much for rounding in {self._precision}")
+
+    def _amplified_in_gradient(self, number: int) -> float:
+        """A single norm or tensor of the perturbed run may differ by less, by chance."""
+        return difference(self._plain[number - 1].gradient, self._perturbed[number - 1].gradient)
 
     def _doubtful(self, text: str) -> RunVerdict:
         remedies = {"float32": "", "tf32": "; compare with TF32 turned off"}
         remedy = remedies.get(self._precision, "; compare in float32")
-        return RunVerdict(VerdictKind.UNDECIDED, text + remedy, needs_second_run=True)
+        return _beyond_rounding(text + remedy)._replace(kind=VerdictKind.UNDECIDED)
 
-    def _within(self, aspect: _Aspect) -> RunVerdict | None:
+    def _within(self, number: int, aspect: _Aspect) -> RunVerdict | None:
         what = aspect.name
-        plain, split, second = aspect.runs
+        plain, split, _, perturbed = aspect.runs
         found = difference(plain, split)
-        noise = difference(plain, second)
+        noise = aspect.noise
         if math.isnan(found):
             return _undecided(f"{what} is not finite in the plain run")
         factor, rest = measures.common_factor(plain, split)
         scale_error = abs(factor - 1) - rest / 2  # a large rest also moves the factor
-        fits = found <= min(max(aspect.limit, _NOISE_FACTOR * noise), aspect.most)
-        if fits and scale_error <= max(aspect.scale_limit, _NOISE_FACTOR * noise):
+        scale_tolerance = max(aspect.scale_limit, _NOISE_FACTOR * noise)
+        if found <= aspect.tolerance and scale_error <= scale_tolerance:
             return None
         if self._has_other_masks:
             return self._other_masks()
@@ -405,13 +486,18 @@ class _Judge:
                 f"two plain runs differ too, by {noise:.2g} in {what}; look for a seed from the "
                 "clock or a generator without one. The steps and learning rates are equal"
             )
-        if scale_error > max(_FAULT_FACTOR * aspect.scale_limit, rest):
-            return _different(f"the scale differs: {what} is {factor:.3g} times the plain run's")
-        if found > _FAULT_FACTOR * aspect.limit:
-            return _different(f"{what} differs by {found:.2g} of its norm")
+        text = f"{what} differs by {found:.2g} of its norm (tolerance {aspect.tolerance:.2g})"
+        is_scaled = scale_error > max(_FAULT_FACTOR * aspect.scale_limit, rest)
+        if is_scaled or found <= aspect.tolerance:
+            text = f"the scale differs: {what} is {factor:.3g} times the plain run's"
+            text += f" (tolerance {scale_tolerance:.2g})"
+        amplified = max(self._amplified_in_gradient(number), difference(plain, perturbed))
+        if finding := _if_amplified(text, found, amplified):
+            return finding
+        if is_scaled or found > _FAULT_FACTOR * aspect.limit:
+            return _beyond_rounding(text)
         return self._doubtful(
-            f"{what} differs by {found:.2g} of its norm, which is much for rounding in "
-            f"{self._precision}, but little for a fault"
+            f"{text}, which is much for rounding in {self._precision}, but little for a fault"
         )
 
     def _other_masks(self) -> RunVerdict:

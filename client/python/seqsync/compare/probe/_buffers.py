@@ -30,12 +30,15 @@ class BufferWatch:
         A layer's floating-point buffers form a group, since a variance gives a mean its scale.
         An integer buffer stands alone, since a large counter would hide the differences beside it.
         """
-        buffers = BuffersOfStep({}, {})
+        buffers = BuffersOfStep({}, {}, [])
         for path, layer in layers:
             for attribute, x in nn.Module.named_buffers(layer, recurse=False):
-                if attribute in layer._non_persistent_buffers_set or not _is_readable(x):
+                if attribute in layer._non_persistent_buffers_set or not x.numel():
                     continue
                 name = f"{path}.{attribute}"
+                if not _is_readable(x):
+                    buffers.skipped.append(name)
+                    continue
                 group = path if x.is_floating_point() else name
                 values = x.detach().to("cpu", copy=True)
                 is_written = self._is_written(name, values)
@@ -63,5 +66,5 @@ def _is_readable(x: Tensor) -> bool:
     """Returns whether `x` is small, and has values that this rank can read alone."""
     if type(x) is not Tensor or x.is_meta or x.is_nested or x.layout != torch.strided:
         return False
-    has_values = 0 < x.nbytes <= x.untyped_storage().nbytes()  # offloading may free the storage
+    has_values = x.nbytes <= x.untyped_storage().nbytes()  # offloading may free the storage
     return has_values and x.dtype in _TYPES and x.nbytes <= _BYTES_MAX

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import resource
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -35,8 +36,10 @@ _reserved = _Readings()
 
 def end_of(phase: str) -> None:
     status = Path("/proc/self/status").read_text()
-    peak, in_use = (int(x) << 10 for x in re.findall(r"Vm(?:HWM|RSS):\s*(\d+)", status))
-    _host.add(phase, peak, in_use)
+    sizes = {name: int(x) << 10 for name, x in re.findall(r"(Vm\w+):\s*(\d+)", status)}
+    # gVisor has no VmHWM. The figure of getrusage comes second, since it may be the launcher's.
+    peak = sizes.get("VmHWM") or resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
+    _host.add(phase, max(peak, sizes["VmRSS"]), sizes["VmRSS"])
     if torch.cuda.is_initialized():
         _allocated.add(phase, torch.cuda.max_memory_allocated(), torch.cuda.memory_allocated())
         _reserved.add(phase, torch.cuda.max_memory_reserved(), torch.cuda.memory_reserved())
@@ -55,6 +58,7 @@ def write_to(record: RankRecord) -> None:
     readings = _allocated if record.gpu else _host
     record.peak_bytes = readings.peak
     record.peak_phase = readings.peak_phase
+    record.start_bytes = readings.in_use.get(PeakPhase.START, 0)
     record.forward_bytes = readings.in_use.get(PeakPhase.FORWARD, 0)
     record.resting_bytes = readings.in_use.get(PeakPhase.UPDATE, 0)
     if record.gpu:
