@@ -12,6 +12,7 @@ import pytest
 from launch_support import until
 
 TRAINER = Path(__file__).with_name("trainer.py")
+X_VECTOR = Path(__file__).with_name("x_vector.py")
 MOCK_GPUS = Path(__file__).parents[1] / "mock_gpu/run"
 COMPARE = sys.executable, "-m", "seqsync.compare"
 TORCHRUN = sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"
@@ -63,7 +64,8 @@ def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place, c
     (place.folder / "out/old.txt").write_text("the user's")
     output = compare("save", "--out=out", status=0)
     assert "SAME: the split run has the plain run's weights in 3 steps" in output
-    assert "up to rounding in float32. But the variable does not help here" in output
+    assert "up to rounding in float32. The tolerance was 0.001" in output
+    assert "too small to show a saving" in output
     assert "split run: 3 of 3 steps" in output and "second plain run" not in output
     assert "1 0.001, 0.002 2 batches, same" in output
     assert "Sequential: 6 of 6 batches were split, with 100% of the FLOPs" in output
@@ -157,6 +159,25 @@ def test_a_terminal_has_one_line_for_a_run(start):
 def test_a_planted_fault_is_named(compare, place, fault, text):
     assert text in compare(*fault.split(), status=1).partition("DIFFERENT: ")[2]
     assert len(report_in(place)["runs"]) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_samples_from_a_split_encoder_are_judged_by_the_numbers(start, finish):
+    output = finish(start(sys.executable, TRAINER, "teacher", "latents", split="auto"), 0)
+    assert "The samples are not bitwise equal" in output and "second plain run" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "options, status, text",
+    [([], 2, "But the model amplifies rounding"), (["scale"], 1, "step 1 is 2 times")],
+    ids=["right", "fault"],
+)
+def test_amplified_rounding_is_told_from_a_fault(start, finish, place, options, status, text):
+    assert text in finish(start(*TORCHRUN, X_VECTOR, *options, options=["--steps=5"]), status)
+    assert report_in(place)["judged_runs"][-1]["name"] == "perturbed run"
 
 
 @pytest.mark.slow

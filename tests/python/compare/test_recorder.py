@@ -2,8 +2,10 @@
 
 import math
 import os
+import re
 import sys
 import types
+from pathlib import Path
 
 import pytest
 import torch
@@ -13,6 +15,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.utils.data import DataLoader
 from turns.support import launch as launch
 
+from seqsync.compare.probe import _rounding
 from seqsync.compare.probe._names import TensorNames
 from seqsync.compare.probe.recorder import StepRecorder
 from seqsync.compare.records import ProbeRequest, Update, read_all, read_buffers
@@ -73,6 +76,49 @@ def test_a_step_has_the_saved_buffers_of_the_trained_model(record, tmp_path):
     groups = list(map(list, steps[0].groups.values()))
     assert groups == [["model.2.running_mean", "model.2.running_var"], [counter]]
     assert [math.hypot(*step.groups[counter][counter]) for step in steps] == [1, 2, 3]
+    assert steps[0].skipped == [
+        "model.0.offloaded",
+        "model.1.edges",
+        "model.1.phases",
+        "model.1.freed",
+    ]
+
+
+def test_a_system_without_vmhwm_has_a_peak(record, monkeypatch):
+    read_text = Path.read_text
+    temporary_bytes = 64 << 20
+
+    def read_as_in_gvisor(path, **options):
+        return re.sub("VmHWM.*\n", "", read_text(path, **options))
+
+    def script():
+        monkeypatch.setattr(Path, "read_text", read_as_in_gvisor)
+        train(nn.Linear(4, 4), lambda: len(b"x" * temporary_bytes))
+
+    rank, _ = record(script)
+    assert rank.peak_bytes > rank.start_bytes + temporary_bytes / 2 > temporary_bytes
+
+
+def test_the_perturbed_run_has_repeatable_errors_of_the_size_of_rounding(launch):
+    def script():
+        x = torch.randn(64, 64)
+        layers = [nn.Linear(64, 64), nn.Linear(64, 64).bfloat16(), nn.Tanh()]
+        inputs = [x, x.bfloat16(), x]
+
+        def outputs():
+            return [layer(x).detach().float() for layer, x in zip(layers, inputs, strict=True)]
+
+        exact = outputs()
+        state = torch.get_rng_state()
+        _rounding.perturb_layers()
+        assert all(map(torch.equal, outputs(), outputs()))
+        assert torch.equal(torch.get_rng_state(), state)
+        return [float((a - b).norm() / a.norm()) for a, b in zip(exact, outputs(), strict=True)]
+
+    (in_float32, in_bfloat16, without_weights), _ = launch(script)
+    assert 1e-6 < in_float32 < 4e-6
+    assert 1e-3 < in_bfloat16 < 4e-3
+    assert without_weights == 0
 
 
 def test_a_weight_that_was_frozen_in_the_first_update_is_named():

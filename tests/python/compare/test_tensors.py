@@ -6,6 +6,7 @@ The probe and the verdict are the tool's own. All runs share their processes, wh
 import gc
 import os
 import random
+from unittest import mock
 
 import mock_gpu
 import pytest
@@ -21,6 +22,7 @@ from turns.support import set_variable
 from turns.support import with_deepspeed as with_deepspeed
 
 from seqsync.compare import measures, records
+from seqsync.compare.probe import _rounding
 from seqsync.compare.probe.recorder import StepRecorder
 from seqsync.compare.runs import CommandRun, Ending
 from seqsync.compare.verdict import VerdictKind, judge
@@ -96,10 +98,13 @@ def verdicts(folder, wrapper, cases, device="cpu"):
         return CommandRun(name, Ending.STOPPED, ranks, tensors=records.read_tensors(own, ranks))
 
     plain = [run(f"plain {n}", *case[:2]) for n, case in enumerate(cases)]
+    with mock.patch.dict(nn.modules.module._global_forward_hooks):
+        _rounding.perturb_layers()
+        perturbed = [run(f"perturbed {n}", *case[:2]) for n, case in enumerate(cases)]
     set_variable(2)
     split = [run(f"split {n}", *case) for n, case in enumerate(cases)]
     assert list(map(measures.rounding_precision, plain, split)) == [case[1] for case in cases]
-    return list(map(judge, plain, split))
+    return list(map(judge, plain, split, plain, perturbed))
 
 
 def costly(wrapper):

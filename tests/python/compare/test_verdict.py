@@ -4,11 +4,12 @@ import copy
 import json
 import math
 import random
+import re
 
 import pytest
 import torch
 
-from seqsync.compare import files, report
+from seqsync.compare import files, measures, report
 from seqsync.compare.probe._buffers import BufferWatch
 from seqsync.compare.probe.checksums import checksum
 from seqsync.compare.probe.projection import project
@@ -96,6 +97,8 @@ CASES = [
     ([noise(1), OTHER_RATE], [noise(1, 101)], DIFFERENT, "learning rate"),
     ([noise(1), other_samples(1)], [other_samples(2)], UNDECIDED, "different samples"),
     ([other_samples(1)], [other_samples(2)], SAME, ""),  # such as the names of temporary files
+    ([noise(1e-5), other_samples(1)], [], SAME, "The samples are not bitwise equal"),
+    ([noise(1), other_samples(1)], [], DIFFERENT, "step 1 has other samples in the split run, and"),
     ([noise(1, name="weights")], [], DIFFERENT, "begins with other weights"),
     ([noise(1, name="weights")], [noise(1, 101, "weights")], UNDECIDED, "may resume"),
     ([in_model(is_trained=False)], [], UNDECIDED, "has split no training call"),
@@ -109,10 +112,79 @@ def test_verdicts(of_split, of_second, outcome, text):
     runs = [run(), run(*of_split)]
     if judge(*runs).needs_second_run:
         runs.append(run(*of_second))
+    if judge(*runs).needs_perturbed_run:
+        runs.append(run(*of_second, noise(1e-5, 102)))
     verdict = judge(*runs)
     assert verdict.kind is outcome and text in verdict.reason, verdict
     assert outcome.name in report.text(verdict, runs)
     assert "/" not in json.dumps(report.as_json(verdict, runs, "2"), allow_nan=False)
+
+
+def from_step(number, change):
+    def change_later_steps(run):
+        earlier = copy.deepcopy(run.ranks[0].steps[: number - 1])
+        change(run)
+        run.ranks[0].steps[: number - 1] = earlier
+
+    return change_later_steps
+
+
+AMPLIFIED = from_step(2, noise(0.1, 102))
+# The changes of the split run and of the perturbed run, the outcome, and a part of the reason.
+PERTURBED_CASES = {
+    "amplified": ([from_step(2, noise(0.5))], [AMPLIFIED], UNDECIDED, "amplifies rounding"),
+    "hidden fault": ([from_step(2, times(1.05))], [AMPLIFIED], UNDECIDED, "cannot be told"),
+    "earlier fault": ([times(1.05)], [AMPLIFIED], DIFFERENT, "step 1 is 1.05 times"),
+    "later fault": (
+        [noise(0.005), from_step(3, times(2))],
+        [noise(0.002, 102)],
+        DIFFERENT,
+        "step 3 is 2 times",
+    ),
+    "norm equal by chance": ([from_step(2, times(1.1, "norms"))], [AMPLIFIED], UNDECIDED, "ampl"),
+    "start from activations": (
+        [noise(1e-5, name="weights")],
+        [noise(1e-5, 102, "weights")],
+        UNDECIDED,
+        "begins with other weights. But",
+    ),
+    "latents beside a fault": (
+        [times(2), other_samples(1)],
+        [other_samples(2)],
+        DIFFERENT,
+        "^the scale differs",
+    ),
+    "failed": ([noise(1)], [ending(Ending.FAILED)], UNDECIDED, "has failed"),
+    "shorter": ([from_step(3, times(2))], [shortened], UNDECIDED, "numbers of steps"),
+}
+
+
+@pytest.mark.parametrize("case", PERTURBED_CASES)
+def test_verdicts_with_a_perturbed_run(case):
+    of_split, of_perturbed, outcome, pattern = PERTURBED_CASES[case]
+    runs = [run(), run(*of_split), run()]
+    assert judge(*runs).needs_perturbed_run
+    verdict = judge(*runs, run(*of_perturbed))
+    assert verdict.kind is outcome and re.search(pattern, verdict.reason), verdict
+
+
+@pytest.mark.parametrize("change", [noise(1e-5), other_samples(1), OTHER_RATE])
+def test_only_numbers_beyond_the_tolerance_cost_a_perturbed_run(change):
+    assert not judge(run(), run(change), run()).needs_perturbed_run
+
+
+def test_the_verdict_gives_the_tolerance_that_it_has_applied():
+    runs = [run(), run(noise(0.01, name="change"))]
+    result = report.as_json(judge(*runs), runs, "2")
+    gradients = [step["gradient"] for step in result["tolerances"]]
+    assert gradients == pytest.approx([0.001, 0.011, 0.021], rel=0.1)
+    assert (
+        f"tolerance was 0.001 to {gradients[2]:.2g} for a gradient, and 0.047" in result["reason"]
+    )
+
+    noisy = judge(run(), run(noise(0.05)), run(noise(0.05, 101)))
+    assert noisy.tolerances[0].gradient == pytest.approx(0.1, rel=0.2)
+    assert "of its norm (tolerance 0.001)" in judge(run(), run(noise(0.05))).reason
 
 
 def buffer(*values):
@@ -169,6 +241,27 @@ def test_verdicts_on_buffers(case):
     assert ("the value of layer.mean differs" in verdict.reason) == (outcome is DIFFERENT)
 
 
+def test_a_buffer_may_show_amplified_rounding():
+    values = (1, 2, 3), (1, 2, 3.2), (1, 2, 3), (1, 2, 2.9)
+    verdict = judge(*(run(buffer(*x)) for x in values))
+    assert verdict.kind is UNDECIDED and "amplifies rounding" in verdict.reason
+
+
+def test_the_verdict_names_the_buffers_that_it_has_skipped():
+    layer = torch.nn.Module()
+    layer.register_buffer("small", torch.ones(3))
+    layer.register_buffer("empty", torch.ones(0))
+    layer.register_buffer("cache", torch.ones(1 << 19), persistent=False)
+    layer.register_buffer("queue", torch.ones(1 << 19))
+    layer.register_buffer("mask", torch.ones(3, dtype=torch.bool))
+    plain = run()
+    plain.buffers[Update(0, 0, 0)] = BufferWatch().measure([("net", layer)])
+    result = report.as_json(judge(plain, plain), [plain, plain], "2")
+    assert result["skipped_buffers"] == ["net.queue", "net.mask"]
+    assert "skipped for their size, type or values: net.queue, net.mask." in result["reason"]
+    assert measures.skipped_buffers(run(buffer(1, 2, math.nan))) == ["layer.mask", "layer.mean"]
+
+
 def test_one_step_cannot_show_which_buffers_change():
     short = run(buffer(1, 2, 3))
     del short.ranks[0].steps[1:]
@@ -201,6 +294,17 @@ def test_the_verdict_says_whether_the_peak_falls(mebibytes, phase, text):
     runs = [run(), run()]
     vars(runs[1].ranks[0]).update(peak_bytes=mebibytes << 20, peak_phase=phase)
     assert text in report.as_json(judge(*runs), runs, "2")["reason"]
+
+
+@pytest.mark.parametrize(
+    "mebibytes, text", [(1000, "too small to show a saving"), (512, "falls to 0.50")]
+)
+def test_a_tiny_model_does_not_show_that_splitting_hardly_helps(mebibytes, text):
+    runs = [run(), run()]
+    runs[0].ranks[0].start_bytes = 1000 << 20
+    runs[1].ranks[0].peak_bytes = mebibytes << 20
+    reason = report.as_json(judge(*runs), runs, "2")["reason"]
+    assert text in reason and "help" not in reason
 
 
 @pytest.mark.parametrize("added, is_named", [(100, False), (600, True)])

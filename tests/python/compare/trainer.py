@@ -136,6 +136,9 @@ def train(rank):
     teacher = Teacher().to(DEVICE).requires_grad_(False).eval() if "teacher" in OPTIONS else None
     torch.rand(rank + 1)
     samples = [torch.randn(1, TOKENS + 11 * n + 7 * rank, WIDTH) for n in range(10)]
+    if "latents" in OPTIONS:
+        with torch.no_grad():
+            samples = [teacher(x) for x in samples]
     if is_planted("sample") and rank == 1:
         samples[1] = samples[0]
     if "memory" in OPTIONS and not IS_SPLIT:

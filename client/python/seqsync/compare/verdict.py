@@ -24,9 +24,11 @@ from seqsync.compare.runs import CommandRun, Ending
 
 # The relative difference of a gradient that counts as rounding.
 ROUNDING = {"float32": 1e-3, "tf32": 2e-2, "float16": 2e-2, "bfloat16": 1e-1}
+# A difference of up to so many times the perturbed run's may be amplified rounding. In more bits,
+# it comes from fewer events, such as one ReLU that switches, and so varies more between runs.
+_AMPLIFIED_FACTORS = {"float32": 30, "tf32": 10, "float16": 10, "bfloat16": 4}
 _NOISE_FACTOR = 2  # a limit is at least so many times the difference of two plain runs
 _FAULT_FACTOR = 3  # a difference of so many times its limit is a fault; less is undecided
-_AMPLIFIED_FACTOR = 4  # up to so many times the perturbed run's difference is no fault either
 _SCALE_SHARE = 1 / 3  # of a gradient's limit, by which a common factor may differ from 1
 _GRADIENT_MAX = 0.25  # greater differences never count as the same, whatever the limit
 _CHANGE_MAX = 0.5
@@ -71,22 +73,6 @@ def _different(reason: str) -> RunVerdict:
 
 def _beyond_rounding(reason: str) -> RunVerdict:
     return _different(reason)._replace(needs_perturbed_run=True)
-
-
-def _is_amplified(found: float, amplified: float) -> bool:
-    """Both are differences from the plain run: that of the split run and of the perturbed run."""
-    return found <= _AMPLIFIED_FACTOR * amplified
-
-
-def _if_amplified(text: str, found: float, amplified: float) -> RunVerdict | None:
-    if not _is_amplified(found, amplified):
-        return None
-    reason = (
-        f"{text}. But the model amplifies rounding: errors of that size change the plain run by "
-        f"{amplified:.2g} there, which could hide a fault. Try a much lower learning rate, larger "
-        "batches or fewer --steps"
-    )
-    return RunVerdict(VerdictKind.UNDECIDED, reason, is_amplified=True)
 
 
 def obstacle_of_plain_run(plain: CommandRun) -> RunVerdict | None:
@@ -295,6 +281,7 @@ class _Judge:
         self._noise = _tensors.TensorComparison(plain, second or plain)
         self._amplified = _tensors.TensorComparison(plain, perturbed or plain)
         self._precision = measures.rounding_precision(plain, split)
+        self._amplified_factor = _AMPLIFIED_FACTORS[self._precision]
         self._has_other_masks = measures.has_other_masks(split)
 
     def findings(self) -> Iterator[RunVerdict]:
@@ -336,7 +323,7 @@ class _Judge:
             found = difference(weights, self._split[0].weights)
             amplified = difference(weights, self._perturbed[0].weights)
             text = "the split run begins with other weights"
-            return _if_amplified(text, found, amplified) or _beyond_rounding(text)
+            return self._if_amplified(text, found, amplified) or _beyond_rounding(text)
         if not _tensors.have_equal_layouts(plain, split):
             return _different("the optimizer of the split run has other tensors")
         return None
@@ -411,7 +398,7 @@ class _Judge:
         others = f"; {len(found)} tensors have such a fault" if len(found) > 1 else ""
         text = f"the gradient of {name} is {size}{others}"
         amplified = self._amplified.differences(0).get(name, 0)
-        return _if_amplified(text, abs(factor - 1), amplified) or _beyond_rounding(text)
+        return self._if_amplified(text, abs(factor - 1), amplified) or _beyond_rounding(text)
 
     def _worst_tensor(self, number: int, limit: float) -> RunVerdict | None:
         comparisons = self._tensors, self._noise, self._amplified
@@ -444,14 +431,14 @@ class _Judge:
             return self._other_masks()
         least = self._amplified_in_gradient(number)
         amplified = {name: max(least, of_perturbed.get(name, 0)) for name in beyond}
-        unexplained = [name for name in beyond if not _is_amplified(beyond[name], amplified[name])]
+        unexplained = [x for x in beyond if beyond[x] > self._amplified_factor * amplified[x]]
         name = max(unexplained or beyond, key=beyond.__getitem__)
         found = beyond[name]
         text = f"the {what} of {name} differs by {found:.2g} of its norm in step {number}"
         text += f" (tolerance {tolerances[name]:.2g})"
         if found <= _FAULT_FACTOR * _NOISE_FACTOR * noise.get(name, 0):
             return _undecided(f"{text}, but by {noise[name]:.2g} between two plain runs too")
-        if finding := _if_amplified(text, found, amplified[name]):
+        if finding := self._if_amplified(text, found, amplified[name]):
             return finding
         # In fewer bits, rounding can send a token to another expert, and so change a whole tensor.
         if self._precision == "float32" and found > _FAULT_FACTOR * limit:
@@ -462,10 +449,23 @@ class _Judge:
         """A single norm or tensor of the perturbed run may differ by less, by chance."""
         return difference(self._plain[number - 1].gradient, self._perturbed[number - 1].gradient)
 
+    def _if_amplified(self, text: str, found: float, amplified: float) -> RunVerdict | None:
+        """The figures are the differences of the split run and of the perturbed run."""
+        if not found <= self._amplified_factor * amplified:
+            return None
+        reason = (
+            f"{text}. But the model amplifies rounding: errors of that size change the plain run "
+            f"by {amplified:.2g} there, so a fault cannot be told from them. Try a learning rate "
+            f"that is 100 times lower, or fewer --steps{self._remedy()}"
+        )
+        return RunVerdict(VerdictKind.UNDECIDED, reason, is_amplified=True)
+
     def _doubtful(self, text: str) -> RunVerdict:
+        return _beyond_rounding(text + self._remedy())._replace(kind=VerdictKind.UNDECIDED)
+
+    def _remedy(self) -> str:
         remedies = {"float32": "", "tf32": "; compare with TF32 turned off"}
-        remedy = remedies.get(self._precision, "; compare in float32")
-        return _beyond_rounding(text + remedy)._replace(kind=VerdictKind.UNDECIDED)
+        return remedies.get(self._precision, "; compare in float32")
 
     def _within(self, number: int, aspect: _Aspect) -> RunVerdict | None:
         what = aspect.name
@@ -492,7 +492,7 @@ class _Judge:
             text = f"the scale differs: {what} is {factor:.3g} times the plain run's"
             text += f" (tolerance {scale_tolerance:.2g})"
         amplified = max(self._amplified_in_gradient(number), difference(plain, perturbed))
-        if finding := _if_amplified(text, found, amplified):
+        if finding := self._if_amplified(text, found, amplified):
             return finding
         if is_scaled or found > _FAULT_FACTOR * aspect.limit:
             return _beyond_rounding(text)
