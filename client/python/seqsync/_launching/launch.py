@@ -29,6 +29,7 @@ from seqsync._launching.rendezvous import (
     run_store,
 )
 from seqsync._launching.rendezvous import distributed as distributed
+from seqsync._launching.supervisor import boot_id
 from seqsync._library import NATIVE
 from seqsync.errors import Error
 
@@ -217,6 +218,14 @@ def own_address() -> str:
     return address if master and _is_public(address := _address_towards(master)) else master
 
 
+def _namespace(kind: str) -> str:
+    """Identifies a namespace of this process.
+
+    An older gVisor lists no mount namespace, and gives each process its own number for the others.
+    """
+    return os.readlink(f"/proc/self/ns/{kind}") if os.path.islink("/proc/self/ns/mnt") else ""
+
+
 class DaemonLaunch(Rendezvous):
     """A meeting in which the lowest rank of each node starts that node's private daemon."""
 
@@ -224,9 +233,8 @@ class DaemonLaunch(Rendezvous):
         store = innermost(self.store)
         host = getattr(store, "host", None)
         master = host if host and host != LOOPBACK else os.environ.get("MASTER_ADDR", host)
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        network = f"{boot} {os.readlink('/proc/self/ns/net')}"
-        files = f"{os.readlink('/proc/self/ns/mnt')} {os.getuid()}"
+        network = f"{boot_id()} {_namespace('net')}"
+        files = f"{_namespace('mnt')} {os.getuid()}"
         return {
             "nonce": os.urandom(8).hex(),
             "host": socket.gethostname(),

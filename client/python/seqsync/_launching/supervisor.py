@@ -209,7 +209,14 @@ def protect_from_cleaners(directory: str) -> None:
 
 def lock_mark() -> str:
     """Names the file that marks a locked directory. Another node may not see the lock itself."""
-    return "locked-" + Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return f"locked-{boot_id()}"
+
+
+def boot_id() -> str:
+    """Identifies the running kernel. Under an older gVisor, the host's name has to do."""
+    with contextlib.suppress(FileNotFoundError):
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return os.uname().nodename
 
 
 def remove_abandoned(base: str) -> None:
