@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import random
 import types
+from unittest import mock
 
 import numpy as np
 import torch
@@ -96,6 +97,7 @@ PLACES = {
         lambda _, notes, x: notes["a"].fill(x),
     ),
     "made by the call": (lambda net, _: net.made["gain"], lambda net, _, x: update(net.made, x)),
+    "split result": (lambda net, _: net.ones.mean(), lambda net, _, x: net.ones[:, :9].fill_(x)),
     "new object": (
         lambda net, notes: net.options.gain,
         lambda net, notes, x: setattr(net, "options", types.SimpleNamespace(gain=x)),
@@ -121,8 +123,9 @@ BETWEEN = "nothing", "nothing", "gather", "second call", "derivative", "teacher"
 
 
 def places_for(reader):
-    """A replay refuses a forward pass that reads a large tensor which has changed since."""
-    return [x for x in PLACES if x != "large tensor" or "checkpoint" not in reader]
+    """A later turn refuses a forward pass that reads a large tensor which has changed since."""
+    unread = "large tensor" if "checkpoint" in reader else "split result"
+    return [x for x in PLACES if x != unread]
 
 
 class ScaledGradient(torch.autograd.Function):
@@ -171,6 +174,7 @@ class Reading(Net):
             return (block(h) * gain()).tanh()
 
         h = self.first(x)
+        self.ones = torch.ones_like(h)
         for block in self.blocks:
             if "checkpoint" in self.reader:
                 h = checkpoint(layer, block, h, use_reentrant="reentrant" in self.reader)
@@ -352,6 +356,31 @@ def hook_after_the_call(job):
         with job.nets[0].blocks[0].qkv.register_forward_hook(lambda _, x, y: y + 0.5):
             job.backward(job.gathered(loss, step == 2), model)
         job.step(model)
+
+
+class Conditioned(Net):
+    """Its checkpoints read a large tensor with a graph, which each call assigns again."""
+
+    def __init__(self):
+        super().__init__(reentrant=False)
+        self.table = nn.Parameter(torch.randn(1, 50, WIDTH))
+        self.key = nn.Linear(WIDTH, WIDTH)
+
+    def forward(self, x):
+        self.context = self.table[:, : x.shape[1]].tanh()
+        return super().forward(x)
+
+    def run_block(self, block, x):
+        def layer(x):
+            return block(x) * self.key(self.context).tanh()
+
+        return checkpoint(layer, x, use_reentrant=False)
+
+
+def context_of_a_later_call(job):
+    model = job.wrap(Conditioned)
+    with threshold(0), mock.patch("seqsync.torch._split.state.present.LARGE_BYTES", 1000):
+        job.train(model, lambda x, _: error(model(x), x) + error(model(x.flip(1)), x), steps=2)
 
 
 class Caching(Block):

@@ -112,6 +112,11 @@ def test_a_new_hook_runs_only_in_the_recomputation(launch):
     launch(compare, 2, [("DDP", present.hook_after_the_call)])
 
 
+@thorough
+def test_a_checkpoint_reads_a_large_result_of_a_later_call(launch):
+    launch(compare, 2, [("DDP", present.context_of_a_later_call)])
+
+
 @needs("torch", "2.6", "FSDP2 on CPUs")
 @pytest.mark.parametrize(
     "loops",

@@ -26,9 +26,7 @@ from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import Scope, SplitCall, is_bypassed, running
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.semantics import foreign
-from seqsync.torch._sharded.tensor import (
-    from_local,
-)
+from seqsync.torch._sharded.tensor import Uncomputed, from_local
 
 _WEIGHTED = nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d
 
@@ -71,6 +69,8 @@ def wrap_whole(call: SplitCall, x: Any) -> Any:
 def _wrap_input(module: nn.Module, args: tuple[Any, ...]) -> Any:
     """A forward pre-hook that wraps the first argument of a layer that is worth splitting."""
     if not torch.compiler.is_dynamo_compiling():
+        if args and isinstance(args[0], Uncomputed):
+            return _wrap_lazy_input(module, args)
         if not args or type(args[0]) is not Tensor:
             return None
     elif traced.is_enabled:
@@ -86,6 +86,14 @@ def _wrap_plain_input(module: nn.Module, args: tuple[Any, ...]) -> Any:
     if not _is_worth_splitting(module, args):
         return None
     return _join_call(args[0]), *args[1:]
+
+
+@compat.uncompiled
+def _wrap_lazy_input(module: nn.Module, args: tuple[Any, ...]) -> Any:
+    """A checkpoint may recompute with a lazy tensor in place of a plain one, and must split it."""
+    if running.call is None or not isinstance(module, _WEIGHTED):
+        return None
+    return _wrap_plain_input(module, (args[0].computed(), *args[1:]))
 
 
 @traced.node(example=lambda x: x)

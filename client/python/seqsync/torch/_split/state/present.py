@@ -38,6 +38,7 @@ from torch import Tensor, nn
 
 from seqsync.torch._core.containers import SCALARS
 from seqsync.torch._internals import compat
+from seqsync.torch._models.outputs import LARGE_BYTES
 from seqsync.torch._models.sending import contents, own_device
 from seqsync.torch._models.sending.contents import Edit, Items, Key
 from seqsync.torch._models.sending.packing import Packed, SentLate, is_dense, pack
@@ -288,9 +289,13 @@ def _is_own(x: object) -> bool:
 
 
 def _to_send(x: Tensor) -> Tensor:
-    """Returns `x` as a leaf. Logits and huge tensors will travel only if a pass reads them."""
+    """Returns `x` as a leaf. A large one will travel only if a pass reads it.
+
+    A later call may leave all normalized weights in attributes. Compiled code needs plain tensors.
+    """
     leaf = values = x.detach()
-    if not isinstance(x, SentLate) and (isinstance(x, Uncomputed) or x.nbytes > SENT_BYTES):
+    limit = LARGE_BYTES if x.requires_grad and not compat.uses_compile() else SENT_BYTES
+    if not isinstance(x, SentLate) and (isinstance(x, Uncomputed) or x.nbytes > limit):
         source = lazy.Computed(lambda device: lazy.computed(values).contiguous().to(device))
         geometry = torch.empty(x.shape, dtype=x.dtype, device="meta")
         leaf = lazy.LazyTensor.of(source, geometry, x.device)

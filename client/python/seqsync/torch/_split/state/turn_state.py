@@ -7,6 +7,7 @@ present.py, which finds the changes on the owner.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import sys
 import weakref
 from collections.abc import Iterator
@@ -102,9 +103,7 @@ class TurnState:
         values = dict(changes.values)
         for shapes, elements in changes.joined if with_opaque or self._arrays else ():
             parts = elements.split([shape.numel() for shape in shapes.values()])
-            values |= {
-                k: x.view(shape) for (k, shape), x in zip(shapes.items(), parts, strict=True)
-            }
+            values.update(zip(shapes, map(Tensor.view, parts, shapes.values()), strict=True))
         for path in values.keys() & self._arrays.keys():
             _write(self._arrays[path], values.pop(path))
         return values if with_opaque else {}
@@ -130,24 +129,23 @@ class TurnState:
         if change is Own.VALUE:
             return contents.read(x)
         if isinstance(change, Hooks):
-            if len(old) != len(change.are_kept):  # each pass adds one
-                return old
-            return dict(
-                item for item, kept in zip(old.items(), change.are_kept, strict=True) if kept
-            )
-        if isinstance(change, Items) == isinstance(old, dict):  # it is this rank's own container
+            return _without_removed(old, change)
+        if isinstance(change, Items) == isinstance(old, dict):  # only its path is the owner's
             return old
-        if isinstance(change, dict):
-            own = contents.read(x)
-            change = {
-                key: own.get(key, Key.ABSENT)
-                if y is Own.VALUE
-                else own_device.restored(y, self._device)
-                for key, y in change.items()
-            }
         new = old.copy()
-        contents.apply(new, change)
+        contents.apply(new, self._on_this_rank(change, x) if isinstance(change, dict) else change)
         return new
+
+    def _on_this_rank(self, edit: dict[Any, Any], container: object) -> dict[Any, Any]:
+        own = contents.read(container)
+        edit = edit | {key: own.get(key, Key.ABSENT) for key, x in edit.items() if x is Own.VALUE}
+        return {key: own_device.restored(x, self._device) for key, x in edit.items()}
+
+
+def _without_removed(table: dict[int, Any], hooks: Hooks) -> dict[int, Any]:
+    if len(table) != len(hooks.are_kept):  # each pass of the model adds one
+        return table
+    return dict(itertools.compress(table.items(), hooks.are_kept))
 
 
 def _fits(x: object, values: Any) -> bool:

@@ -283,7 +283,7 @@ class Passes:
         device = request.stream_device
         with _counting_writes():
             parts = self._receive()
-        changes = parts[3::2]
+        changes = parts[3::2]  # one follows each derivative, and no gradient flows through it
         del parts[3::2]
         leaves = [x for part in parts for x in part.tensors if x.requires_grad]
         # A split call marks the autograd node of each input, and a model may write to an input.
@@ -317,25 +317,10 @@ class Passes:
         changed: Writes = {}
         for part, since in zip(wanted, changes, strict=True):
             derivative = part.unpack()
-            # With a graph, the derivative's own backward pass repeats it and makes its changes.
-            keeps_changes = not derivative.create_graph
-            with (
-                self._in_present(turn_state, since.unpack(), keeps_changes) as edits,
-                derivatives.noting_writes(
-                    request.state, self.is_own and not keeps_changes
-                ) as written,
-                watched.watching(self.is_own) as by_hooks,
-                operand_log.recording(log),
-            ):
-                streams.set_states(device, derivative.streams)
-                found = self._differentiate(results, leaves, derivative)
+            with self._in_derivative(turn_state, derivative, since.unpack(), log) as edits:
+                with watched.watching(self.is_own) as by_hooks:
+                    found = self._differentiate(results, leaves, derivative)
                 random_states = streams.get_states(device)
-            edits = derivatives.without_graphs(edits)
-            if derivative.create_graph:
-                has_hooks = log.has_tensor_hooks or any(map(_has_backward_hooks, request.modules))
-                if edits or written or has_hooks:
-                    derivatives.warn_of_second_graph(self._model.line)
-                edits = {}
             results = Results(self._group, found, edits, owner=self.owner)
             changed |= watched.hidden_writes() | self._on_owner(by_hooks)
 
@@ -432,6 +417,25 @@ class Passes:
         if call and log.weights and not call.graphs:  # a compiled graph logs nothing
             request.unused |= request.state.weights.keep_only(log.weights)
 
+    @contextlib.contextmanager
+    def _in_derivative(
+        self, state: TurnState, derivative: Derivative, changes: Changes, log: OperandLog
+    ) -> Iterator[Edits]:
+        """On exit, the result has the changes that the script gets. See derivatives.py."""
+        request = self._request
+        has_graph = derivative.create_graph  # so its own backward pass makes the changes
+        kept: Edits = {}
+        with self._in_present(state, changes, not has_graph) as edits, operand_log.recording(log):
+            with derivatives.noting_writes(request.state, has_graph and self.is_own) as written:
+                streams.set_states(request.stream_device, derivative.streams)
+                yield kept
+        edits = derivatives.without_graphs(edits)
+        has_hooks = log.has_tensor_hooks or any(map(_has_backward_hooks, request.modules))
+        if not has_graph:
+            kept.update(edits)
+        elif edits or written or has_hooks:
+            derivatives.warn_of_second_graph(self._model.line)
+
     def _differentiate(
         self, results: Results, leaves: list[Tensor], derivative: Derivative
     ) -> Grads:
@@ -498,11 +502,28 @@ class Passes:
                 compat.without_accumulation_hooks(self._model.weights.leaves()),
             ):
                 streams.set_states(self._request.stream_device, graph.streams)
-                _run_without_gradients(graph.outputs)
+                self._run_with_zeros(graph.outputs)
         if is_checked:
             self.check()
             del graph
             self.free_shards()
+
+    def _run_with_zeros(self, outputs: Outputs) -> None:
+        """Runs a backward pass that the plain run lacks.
+
+        The script may set up the state for that pass only after the call. So an error that the
+        model raises on all ranks does not end the run. An offered call runs whole instead.
+        """
+        try:
+            outputs.loss(outputs.zeros()).backward()
+        except Exception as error:
+            if self._state.offer or isinstance(error, Error | torch.cuda.OutOfMemoryError):
+                raise
+            with contextlib.suppress(Error):  # another rank may be in a collective of the pass
+                if all(flag for (flag,) in self._group.numbers(True)):
+                    return
+            raise
+        self._group.numbers(False)
 
     def _has_hooks(self) -> bool:
         """Returns whether the backward pass runs hooks or autograd functions of the model."""
@@ -763,18 +784,6 @@ class _Copies:
 
     def written(self) -> list[int]:
         return [i for i, x in enumerate(self._tensors) if compat.write_count(x) != self._writes[i]]
-
-
-def _run_without_gradients(outputs: Outputs) -> None:
-    """Runs a backward pass that the plain run lacks, so an error of the model must not end the run.
-
-    The script may set up the state for its backward pass only after the call.
-    """
-    try:
-        outputs.loss(outputs.zeros()).backward()
-    except Exception as error:
-        if isinstance(error, Error | torch.cuda.OutOfMemoryError):
-            raise
 
 
 def _counting_writes() -> contextlib.AbstractContextManager[object]:
