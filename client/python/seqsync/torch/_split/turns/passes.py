@@ -511,13 +511,13 @@ class Passes:
     def _run_with_zeros(self, outputs: Outputs) -> None:
         """Runs a backward pass that the plain run lacks.
 
-        The script may set up the state for that pass only after the call. So an error that the
-        model raises on all ranks does not end the run. An offered call runs whole instead.
+        The script may set up the state for that pass only after the call. So an error that all
+        ranks get there does not end the run. An offered call runs whole instead.
         """
         try:
             outputs.loss(outputs.zeros()).backward()
         except Exception as error:
-            if self._state.offer or isinstance(error, Error | torch.cuda.OutOfMemoryError):
+            if self._state.offer or isinstance(error, torch.cuda.OutOfMemoryError):
                 raise
             with contextlib.suppress(Error):  # another rank may be in a collective of the pass
                 if all(flag for (flag,) in self._group.numbers(True)):
