@@ -16,8 +16,15 @@ from turns.support import with_deepspeed as with_deepspeed
 from versions import has, needs
 
 import seqsync
-from _split import present
-from _split.present import READERS, Changing, KeysOfTheFirstCall, RemovedHook, drawn, places_for
+from _split.present import loops as present
+from _split.present.loops import (
+    READERS,
+    Changing,
+    KeysOfTheFirstCall,
+    RemovedHook,
+    drawn,
+    places_for,
+)
 from _split.short import threshold
 from _split.support import PROBES, Job, Net, compare, error, run
 
