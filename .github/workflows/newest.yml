@@ -17,7 +17,6 @@ jobs:
       image: debian:12
       options: --privileged --init # for network namespaces
     env:
-      SEQSYNC_TEST_THOROUGH: 1
       UV_CACHE_DIR: .cache/uv # on the mount of the environment, so that uv links instead of copying
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git

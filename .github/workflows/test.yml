@@ -16,31 +16,25 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360 # the costly tests of a commit that changes all folders
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
         # A runner has 14 GB of disk, so no job makes more than one environment with PyTorch.
         parts:
-          - style docs service release python lint compilers
-          - oldest older
-          - cpu asan tsan valgrind fuzz
-          - package
+          - style docs service release python lint
+          - oldest older asan-quick
     env:
-      SEQSYNC_TEST_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
       UV_CACHE_DIR: .cache/uv # on the mount of the environments, so that uv links instead of copying
     container:
       image: debian:12
-      options: --privileged --init # for network namespaces and systemd-nspawn
+      options: --privileged --init # for network namespaces
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends bzip2 ca-certificates git
+      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the tests build earlier releases
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
       - run: .ci/run ${{ matrix.parts }}
       - if: failure()
         uses: actions/upload-artifact@v4

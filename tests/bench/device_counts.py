@@ -11,11 +11,11 @@ from pathlib import Path
 import mock_gpu
 import torch
 import torch.distributed as dist
-from _models.test_diffusion import wan
-from _transport.test_device import random_layers
 from device_memory import RANK_TOKENS, peak_bytes
 from result_rows import Target, argument_parser, exact_row, finish, print_rows
-from tiny_models import text, tiny
+from support.core.random_layers import random_layers
+from support.models.diffusion import wan
+from support.tiny_models import text, tiny
 
 import seqsync.torch
 from seqsync import _library

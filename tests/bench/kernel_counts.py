@@ -20,7 +20,7 @@ from unittest import mock
 import attention_formula
 import torch
 import transformers
-from _sharded.kernels.interpreter import launched
+from _sharded.kernels.interpreter import launched as launched
 from fla.ops.gated_delta_rule import chunk_gated_delta_rule
 from flash_attn_interface import flash_attn_func
 from liger_kernel.ops import fused_linear_cross_entropy as liger

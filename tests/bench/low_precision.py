@@ -15,8 +15,8 @@ import sys
 
 import torch
 import transformers
-from _sharded.kernels.test_low_precision import IMPORTS, LAYERS
 from result_rows import Target, argument_parser, finish, print_rows, row
+from support.sharded.low_precision import IMPORTS, LAYERS
 from torch import nn
 
 import seqsync.torch

@@ -1,5 +1,5 @@
 seqsync_program(killed_worker SOURCES ${CMAKE_CURRENT_LIST_DIR}/killed_worker.c LINK seqsync)
-seqsync_test(test_kills LABEL fault slow thorough TIMEOUT 600 SOURCES ${CMAKE_CURRENT_LIST_DIR}/test_kills.c
+seqsync_test(test_kills LABEL fault slow thorough full-size TIMEOUT 600 SOURCES ${CMAKE_CURRENT_LIST_DIR}/test_kills.c
     LINK seqsync_test_support)
 add_library(heap_report MODULE ${CMAKE_CURRENT_LIST_DIR}/heap_report.c)
 target_link_libraries(heap_report PRIVATE seqsync_flags Threads::Threads)

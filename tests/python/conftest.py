@@ -7,6 +7,7 @@ import contextlib
 import functools
 import gc
 import importlib
+import itertools
 import multiprocessing
 import multiprocessing.connection
 import os
@@ -18,9 +19,8 @@ import warnings
 
 import mock_gpu
 import pytest
-from launch_support import Place
-from suite import choice
 from suite.server import Server
+from support.processes import Place
 
 from seqsync import SeqsyncWarning, _library, _session
 
@@ -46,25 +46,14 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "xdist_group: run by one worker, if xdist is in use")
 
 
-def pytest_report_header():
-    return f"shares: {' '.join(map(str, sorted(choice.chosen_shares())))}"
-
-
 @pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
-def pytest_collection_modifyitems(config, items):
+def pytest_collection_modifyitems(items):
     """Slow tests go first, so that xdist's workers end at about the same time. One worker runs all
     tests on mock GPUs, whose server is slow to start."""
     for item in items:
         if "gpus" in item.fixturenames:
             item.add_marker(pytest.mark.xdist_group("gpus"))
     items.sort(key=lambda item: not item.get_closest_marker("slow"))
-    choice.select(config, items)
-
-
-@pytest.hookimpl(tryfirst=True)  # before any fixture
-def pytest_runtest_setup():
-    if choice.is_out_of_time():
-        pytest.skip("the hour of deploy/test all is over; deploy/test costly runs these too")
 
 
 def fork(stack, main, *arguments):
@@ -171,6 +160,63 @@ def ranks(tmp_path):
     Results are pickled and hold no tensors.
     """
     return functools.partial(run_ranks, tmp_path)
+
+
+def _join_with_gloo(folder):
+    from support.groups import gloo
+
+    local = {"LOCAL_RANK": os.environ["RANK"], "LOCAL_WORLD_SIZE": os.environ["WORLD_SIZE"]}
+    os.environ.update(local, MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
+    gloo(folder)
+
+
+@pytest.fixture
+def launch(ranks, tmp_path, monkeypatch):
+    """`launch(function, *arguments, workers=2)` runs it on ranks that have a Gloo group."""
+    monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+    importlib.import_module("accelerate.accelerator")
+
+    def main(function, *arguments):
+        _join_with_gloo(tmp_path)
+        return function(*arguments)
+
+    return functools.partial(ranks, main)
+
+
+@pytest.fixture
+def launch_with_line(ranks, tmp_path):
+    """Calls `function(folder, added_line)` on `workers` ranks, and returns rank 0's result.
+
+    Without a `cp_size`, the added line does nothing.
+    """
+    import seqsync.torch
+
+    importlib.import_module("transformers.trainer")
+    numbers = itertools.count()
+
+    def main(function, folder, cp_size):
+        if os.environ["WORLD_SIZE"] == "1":
+            del os.environ["RANK"], os.environ["WORLD_SIZE"]
+        else:
+            os.environ["TORCHELASTIC_RUN_ID"] = "test"  # or Lightning would start processes
+            _join_with_gloo(folder)
+        added = functools.partial(seqsync.torch.parallelize, cp_size=cp_size)
+        return function(folder, added if cp_size else lambda *_, **__: None)
+
+    def run(function, workers, cp_size=0):
+        folder = tmp_path / str(next(numbers))
+        folder.mkdir()
+        return ranks(main, function, folder, cp_size, workers=workers)[0]
+
+    return run
+
+
+@pytest.fixture
+def with_deepspeed(monkeypatch):
+    monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+    importlib.import_module("torch._inductor.compile_fx")  # as `deepspeed.initialize` would
+    operators = importlib.import_module("deepspeed.ops").__compatible_ops__
+    monkeypatch.setitem(operators, "deepspeed_shm_comm", False)  # it takes minutes to compile
 
 
 @pytest.fixture(scope="session")

@@ -1,4 +1,4 @@
-/* Whether a test runs at its full size. A test that asks belongs in tests/times.txt. */
+/* Whether a test runs at its full size. A test that asks needs the label full-size. */
 #ifndef SEQSYNC_TESTS_THOROUGH_H
 #define SEQSYNC_TESTS_THOROUGH_H
 

@@ -18,8 +18,8 @@ import transformers
 from accelerate import ParallelismConfig
 from datasets import Dataset
 from result_rows import ESTIMATE_SPREAD, Target, exact_row
+from support.split.variable import set_variable
 from trl import SFTConfig, SFTTrainer
-from turns.support import set_variable
 from whole_jobs import stand_ins
 from whole_jobs.recipes import common, language
 

@@ -13,7 +13,7 @@ from unittest import mock
 import mock_gpu
 import torch
 from result_rows import exact_row
-from turns.support import set_variable
+from support.split.variable import set_variable
 
 from dry_run import full_depth, host, operations, ranks, workloads
 from dry_run.figures import Figures

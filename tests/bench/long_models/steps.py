@@ -6,10 +6,10 @@ import io
 
 import mock_gpu
 import torch
-from gpu.support import process_group
 from model_sweep.measure import tensors
+from support.gpus import process_group
+from support.split.variable import set_variable
 from torch.utils._pytree import tree_map_only
-from turns.support import set_variable
 
 import seqsync.torch
 

@@ -30,7 +30,7 @@ def model_rows(args):
 
 
 def operator_rows(args):
-    from _sharded import operator_samples
+    from support.sharded import operator_samples
 
     with Ranks(args.ranks, OPERATORS_DEADLINE_SECONDS) as ranks:
         results = ranks.all(operator_samples.run, args.samples)

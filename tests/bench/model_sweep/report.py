@@ -6,7 +6,7 @@ import textwrap
 from pathlib import Path
 
 import result_rows
-from parity import TOLERANCE
+from support.parity import TOLERANCE
 
 TOP = Path(__file__).resolve().parents[3]
 PAGE = """\

@@ -5,7 +5,7 @@ import sys
 import time
 from typing import NamedTuple
 
-from parity import TOLERANCE
+from support.parity import TOLERANCE
 
 from model_sweep import catalogue, measure
 from model_sweep.ranks import Failure, Ranks, leave_jobs

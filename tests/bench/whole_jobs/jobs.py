@@ -12,7 +12,7 @@ from typing import NamedTuple
 import mock_gpu
 from dry_run import ranks, timeline
 from suite.gpu_ranks import run_on_gpus
-from turns.support import set_variable
+from support.split.variable import set_variable
 
 from whole_jobs import stand_ins
 from whole_jobs.catalogue import RECIPES

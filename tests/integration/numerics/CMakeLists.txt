@@ -12,3 +12,4 @@ endforeach()
 # Minutes under a sanitizer; there test_scenarios and test_hosts run the same worker.
 set_tests_properties(test_numerics test_numerics_table test_numerics_lengths
     PROPERTIES LABELS "integration;slow;thorough;no-asan")
+set_property(TEST test_numerics_table test_numerics_lengths APPEND PROPERTY LABELS full-size)

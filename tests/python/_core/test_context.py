@@ -7,15 +7,14 @@ from pathlib import Path
 
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients, gradient
+from support.core.explicit import WIDTH, Block, dense_attention
+from support.parity import assert_close, assert_same_gradients, gradient
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import seqsync.torch
 from seqsync.torch import Context, Mask
-
-HEADS, KV_HEADS, DIM, WIDTH = 4, 2, 8, 15
 
 
 def masks(n):
@@ -33,29 +32,6 @@ def masks(n):
         "rectangles": (Mask.rectangles([(0, half, 0, n)]), (q < half) & (k >= 0)),
         "shared_prompt": (Mask.shared_prompt(half, answers), (k <= q) & ((k < half) | same_answer)),
     }
-
-
-def dense_attention(q, k, v, matrix):
-    q, k, v = (x.transpose(0, 1) for x in (q, k, v))
-    k, v = (x.repeat_interleave(len(q) // len(x), 0) for x in (k, v))
-    if matrix is None:
-        return F.scaled_dot_product_attention(q, k, v).transpose(0, 1)
-    blind = ~matrix.any(1, keepdim=True)  # PyTorch 2.4 gives NaN for a query without keys
-    out = F.scaled_dot_product_attention(q, k, v, matrix | blind)
-    return out.masked_fill(blind, 0).transpose(0, 1)
-
-
-class Block(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.qkv = nn.Linear(WIDTH, (HEADS + 2 * KV_HEADS) * DIM)
-        self.out = nn.Linear(HEADS * DIM, WIDTH)
-
-    def heads(self, x):
-        return self.qkv(x).unflatten(1, (-1, DIM)).split([HEADS, KV_HEADS, KV_HEADS], 1)
-
-    def forward(self, x, attend):
-        return x + self.out(attend(*self.heads(x)).flatten(1))
 
 
 def attention_with_every_mask(split):

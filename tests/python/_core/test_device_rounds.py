@@ -7,9 +7,9 @@ from unittest import mock
 import mock_gpu
 import pytest
 import torch
-from _transport.test_device import dense, random_layers
 from device_memory import LAYER, Peak, full_attention, peak_bytes
-from parity import assert_close
+from support.core.random_layers import dense, random_layers
+from support.parity import assert_close
 from torch import nn
 
 from seqsync.torch import Context, Mask, Speeds

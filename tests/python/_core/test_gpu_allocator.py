@@ -6,15 +6,14 @@ from unittest import mock
 import mock_gpu
 import pytest
 import torch
+from support.core.allocator import SETTING, allocate_too_much, failing, fragment
 from torch import nn
 from torch.cuda import OutOfMemoryError
 
 import seqsync.torch
-from _core.test_out_of_memory import failing
 from seqsync.torch import Context, Mask
 from seqsync.torch._core.gpu import allocator
 
-SETTING = "PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True"
 WITHOUT_VALUES = mock_gpu.settings(without_values=1)
 
 
@@ -42,21 +41,6 @@ def growing_shards():
 
 def test_the_cache_is_emptied_for_the_largest_shard_so_far(gpus):
     gpus(growing_shards, env=WITHOUT_VALUES)
-
-
-def mebibytes(count):
-    return torch.empty(count << 20, dtype=torch.uint8, device="cuda")
-
-
-def allocate_too_much(*_):
-    mebibytes(1 << 20)
-
-
-def fragment(*_):
-    """Leaves a small tensor in a large block, and asks for more than the rest of that block."""
-    torch.cuda.empty_cache()
-    mebibytes(50_000)
-    return mebibytes(1000), mebibytes(60_000)
 
 
 def out_of_memory():

@@ -5,11 +5,11 @@ import itertools
 import mock_gpu
 import pytest
 import torch
-from parity import gradient
+from support.core.kept import WIDTH, Model, no_warning, plain, reentrant
+from support.parity import gradient
 from torch import nn
 
 import seqsync.torch
-from _core.test_kept import WIDTH, Model, no_warning, plain, reentrant
 
 
 def step_on_gpu(split, backend, run, keeps):

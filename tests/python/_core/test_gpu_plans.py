@@ -7,14 +7,14 @@ from unittest import mock
 import mock_gpu
 import pytest
 import torch
-from parity import assert_close, gradient
+from support.core.kept import no_warning, plain, reentrant, selective
+from support.parity import assert_close, gradient
+from support.versions import needs
 from torch import nn
 from torch.nn import functional as F
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from versions import needs
 
 import seqsync.torch
-from _core.test_kept import no_warning, plain, reentrant, selective
 from seqsync.torch import Context, Mask
 from seqsync.torch._core.gpu import cudnn_plans
 from seqsync.torch._kernels import names

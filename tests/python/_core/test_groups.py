@@ -5,41 +5,25 @@ import copy
 import json
 import os
 import random
-import subprocess
-from pathlib import Path
 from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.fsdp
-from _models.test_scripts import gloo
-from parity import assert_close, assert_same_gradients, pair
-from tiny_models import text, tiny
+from support.core.group_batches import backward, batches
+from support.groups import gloo, seqctl
+from support.parity import assert_close, assert_same_gradients, pair
+from support.tiny_models import tiny
+from support.versions import needs
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.utils.checkpoint import checkpoint
-from versions import needs
 
 import seqsync.torch
-from seqsync import _library, _session
+from seqsync import _session
 from seqsync.torch import Mask, data_parallel_rank, data_parallel_size, rank, world_size
 from seqsync.torch._transport.host import HostTransport
-
-
-def batches(count, seed=0):
-    """One for each group, each with a shape of its own."""
-    torch.manual_seed(seed)
-    return [text(1 + i, 40 + 25 * i + seed, right=(3 * i,)) for i in range(count)]
-
-
-def backward(model, reference, seed=0, wrapper=None, **options):
-    every = batches(data_parallel_size(model), seed)
-    loss = (wrapper or model)(**every[data_parallel_rank(model)], **options).loss
-    expected = [reference(**batch).loss for batch in every]
-    assert_close(loss, expected[data_parallel_rank(model)])
-    loss.backward()
-    (sum(expected) / len(every)).backward()
 
 
 def own_loop(cp_size):
@@ -211,12 +195,6 @@ def mistakes():
 @pytest.mark.thorough
 def test_mistakes_are_named_by_the_ranks_of_the_whole_run(ranks):
     ranks(mistakes, workers=4)
-
-
-def seqctl(*words, check=True):
-    admin = Path(os.environ["SEQSYNC_SOCKET"]).with_suffix(".admin")
-    command = [_library.NATIVE / "bin" / "seqctl", "--admin", admin, *words]
-    return subprocess.run(command, capture_output=True, text=True, check=check).stdout
 
 
 def shown(barrier):

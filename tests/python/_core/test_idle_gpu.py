@@ -3,7 +3,7 @@
 import mock_gpu
 import pytest
 import torch
-from gpu.support import warned
+from support.gpus import warned
 from torch import nn
 from torch.nn import functional as F
 

@@ -1,6 +1,5 @@
 """A rank runs out of memory, and the script's handler skips the batch."""
 
-import contextlib
 import sys
 import weakref
 from unittest import mock
@@ -8,14 +7,15 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from _models.test_scripts import gloo
 from accelerate.utils.memory import find_executable_batch_size, should_reduce_batch_size
-from parity import assert_close, pair
-from tiny_models import text, tiny
+from support.core.allocator import failing
+from support.groups import gloo
+from support.parity import assert_close, pair
+from support.tiny_models import text, tiny
+from support.versions import has
 from torch import nn
 from torch.cuda import OutOfMemoryError
 from torch.nn.utils import parameters_to_vector
-from versions import has
 
 import seqsync.torch
 from seqsync.torch import parallelize, rank
@@ -31,13 +31,6 @@ def on_gpu(*_):
 
 def on_cpu(*_):
     torch.empty(1 << 60, dtype=torch.uint8)
-
-
-@contextlib.contextmanager
-def failing(module, fail, *ranks):
-    """`module` runs out of memory on `ranks`."""
-    with module.register_forward_pre_hook(fail if rank() in ranks else lambda *_: None):
-        yield
 
 
 def train(model, batch):

@@ -1,7 +1,6 @@
 """Any order of forward and backward passes gives one process's gradients and leaks nothing."""
 
 import contextlib
-import copy
 import ctypes
 import functools
 import gc
@@ -11,14 +10,14 @@ import weakref
 
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients, gradient, pair
-from tiny_models import compare, text, tiny
+from support.core.stacks import Whole, checkpointed, rows, stacks
+from support.parity import assert_close, assert_same_gradients, gradient, pair
+from support.tiny_models import compare, text, tiny
+from support.versions import has
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from versions import has
 
 import seqsync.torch
-from _core.test_context import WIDTH, Block, dense_attention
 from seqsync import _c
 from seqsync.torch import Context, Mask
 from seqsync.torch._core.attention import host
@@ -27,12 +26,6 @@ from seqsync.torch._core.call import Call
 from seqsync.torch._core.step_state import StepState
 
 CHECKPOINTS = (None, True, False)  # none, or use_reentrant
-
-
-def checkpointed(function, reentrant):
-    if reentrant is None:
-        return function
-    return functools.partial(checkpoint, function, use_reentrant=reentrant)
 
 
 def set_checkpoints(model, reentrant):
@@ -48,51 +41,6 @@ def same(model, reference, script):
         m.zero_grad()
         script(m)
     assert_same_gradients(model, reference)
-
-
-class Whole:
-    """The calls of a step on causal sequences, in one process."""
-
-    def __init__(self, lengths):
-        self.lengths = lengths
-
-    def attention(self, q, k, v, mask=None):
-        matrix = torch.block_diag(*(torch.ones(n, n).tril() for n in self.lengths))
-        return dense_attention(q, k, v, (matrix.triu(-mask.first) if mask else matrix) > 0)
-
-    shard = staticmethod(torch.clone)
-    mean = staticmethod(torch.mean)
-
-
-class Stack(nn.Module):
-    context = None
-
-    def __init__(self, depth=3):
-        super().__init__()
-        self.blocks = nn.ModuleList(Block() for _ in range(depth))
-
-    def step(self, lengths, placement=None):
-        if self.context is None:
-            return contextlib.nullcontext(Whole(lengths))
-        return self.context.step(lengths, Mask.causal(), placement=placement)
-
-    def forward(self, x, lengths, reentrant=None, placement=None, **options):
-        with self.step(lengths, placement) as step:
-            y, attend = step.shard(x), functools.partial(step.attention, **options)
-            for block in self.blocks:
-                y = checkpointed(block, reentrant)(y, attend)
-            return step.mean(y.square())
-
-
-def stacks(depth=3, **options):
-    torch.manual_seed(0)
-    model = Stack(depth)
-    reference, model.context = copy.deepcopy(model), Context(model, **options)
-    return model, reference
-
-
-def rows(*lengths):
-    return torch.randn(sum(lengths), WIDTH, requires_grad=True), list(lengths)
 
 
 def fail(_):

@@ -7,7 +7,7 @@ import mock_gpu
 import pytest
 import torch
 import torch.distributed as dist
-from parity import assert_same_gradients, pair
+from support.parity import assert_same_gradients, pair
 from torch import nn
 
 import seqsync.torch

@@ -17,13 +17,13 @@ from pathlib import Path
 import numpy
 import pytest
 import torch
-from _transport.test_dtypes import DTYPES, assert_bytes, random_bytes, typed
 from conftest import DEADLINE_SECONDS, _daemons, fork
-from tiny_models import text, tiny
+from support.core.dtypes import DTYPES, assert_bytes, random_bytes, typed
+from support.tiny_models import text, tiny
+from support.versions import has
+from support.wrapped_tensors import Quantized
 from torch import nn
 from torch.utils._pytree import tree_leaves
-from versions import has
-from wrapped_tensors import Quantized
 
 import seqsync
 import seqsync.torch

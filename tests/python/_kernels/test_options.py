@@ -6,10 +6,10 @@ import os
 
 import pytest
 import torch
-from parity import error
+from support.parity import error
+from support.versions import has
 from torch import nn
 from torch.nn import functional as F
-from versions import has
 
 from seqsync.torch import Context, Mask, world_size
 from seqsync.torch._kernels import tiled as _staged

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 import torch
-from parity import assert_close
+from support.parity import assert_close
 
 import seqsync
 from seqsync.torch import check

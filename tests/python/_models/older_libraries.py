@@ -11,14 +11,13 @@ import diffusers
 import pytest
 import torch
 import transformers
-from parity import assert_close, assert_same_gradients, pair
-from test_integrations import SGD, assert_same, padded, samples, weights
-from tiny_models import text, tiny
-from turns.support import launch as launch
-from turns.support import set_variable
+from support.frameworks.trainers import SGD, assert_same, padded, samples, weights
+from support.models import diffusion
+from support.parity import assert_close, assert_same_gradients, pair
+from support.split.variable import set_variable
+from support.tiny_models import text, tiny
 
 import seqsync.torch
-from _models import test_diffusion as diffusion
 from seqsync.torch import explain, parallelize
 from seqsync.torch._internals import versions
 

@@ -10,11 +10,11 @@ import weakref
 import numpy as np
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients, gradient, pair
+from support.parity import assert_close, assert_same_gradients, gradient, pair
+from support.versions import has, needs
 from torch import nn
 from torch.nn import functional as F
 from torch.utils import checkpoint as checkpointing
-from versions import has, needs
 
 import seqsync.torch
 from seqsync.torch import explain, local_part, rank, register_rule

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.nn.functional as F
-from _transport.test_links import seqctl
+from support.groups import seqctl
 from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 

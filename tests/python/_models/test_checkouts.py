@@ -23,7 +23,7 @@ from unittest import mock
 import pytest
 import torch
 from _sharded.kernels.libraries import STAND_INS
-from parity import assert_close, assert_same_gradients, error, pair
+from support.parity import assert_close, assert_same_gradients, error, pair
 
 import seqsync.torch
 

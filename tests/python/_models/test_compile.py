@@ -11,12 +11,12 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from parity import assert_close, assert_same_gradients, pair
-from tiny_models import compare, packed, text, tiny
+from support.parity import assert_close, assert_same_gradients, pair
+from support.tiny_models import compare, packed, text, tiny
+from support.versions import needs
 from torch import nn
 from torch._dynamo.utils import counters
 from torch.utils.checkpoint import checkpoint
-from versions import needs
 
 from seqsync.torch import explain, parallelize
 from seqsync.torch._internals import private_names

@@ -7,11 +7,11 @@ from unittest import mock
 
 import pytest
 import torch
-from parity import assert_same_gradients, pair
+from support.parity import assert_same_gradients, pair
+from support.versions import needs
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
-from versions import needs
 
 from seqsync.torch import explain
 

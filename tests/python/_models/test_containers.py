@@ -14,9 +14,9 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients, pair
+from support.parity import assert_close, assert_same_gradients, pair
+from support.versions import needs
 from torch import nn
-from versions import needs
 
 import seqsync.torch
 from seqsync.torch._core.structure import map_tensors, tensors_of

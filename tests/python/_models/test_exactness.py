@@ -1,6 +1,5 @@
 """Unusual models and inputs of transformers, and users' code inside and after a split call."""
 
-import contextlib
 import copy
 import random
 import types
@@ -11,14 +10,15 @@ import numpy as np
 import pytest
 import torch
 import transformers
-from parity import assert_close, assert_same_gradients, pair
-from tiny_models import TINY, compare, labelled_padding, packed, text, tiny
+from support.models.operators import Largest, both, rows_of_products
+from support.models.scripts import through_backbone, through_layers
+from support.parity import assert_close, assert_same_gradients, pair
+from support.tiny_models import TINY, compare, labelled_padding, packed, text, tiny
+from support.versions import needs
 from torch import nn
 from torch.nn import functional as F
-from versions import needs
 
 import seqsync.torch
-from _models.test_scripts import through_backbone, through_layers
 from seqsync.torch import explain, local_part, rank, whole, world_size
 
 LONG = 3000  # tokens whose logits are not gathered at once
@@ -34,35 +34,10 @@ def with_sharded_outputs(function, *arguments):
         return function(*arguments)
 
 
-def both(model, reference, loss):
-    """Compares a loss of the script's own, and its gradients."""
-    losses = [loss(m) for m in (model, reference)]
-    assert_close(*losses)
-    for each in losses:
-        each.backward()
-    assert_same_gradients(model, reference)
-
-
 def rows_in(module):
     rows = []
     module.register_forward_hook(lambda *io: rows.append(local_part(io[2]).shape[:-1].numel()))
     return rows
-
-
-@contextlib.contextmanager
-def rows_of_products():
-    """This rank's rows in each linear layer. A hook would make the model compute its padding."""
-    rows = []
-
-    class Recorder(torch.utils._python_dispatch.TorchDispatchMode):
-        def __torch_dispatch__(self, func, types, args=(), kwargs=None):
-            result = func(*args, **(kwargs or {}))
-            if func.overloadpacket in (torch.ops.aten.mm, torch.ops.aten.addmm):
-                rows.append(len(result))
-            return result
-
-    with Recorder():
-        yield rows
 
 
 class Smooth(nn.Module):
@@ -185,16 +160,6 @@ def padding_is_skipped():
             model(**batch).loss.backward()
         assert largest.elements < 400 * 400
     return counts
-
-
-class Largest(torch.utils._python_dispatch.TorchDispatchMode):
-    elements = 0
-
-    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
-        result = func(*args, **(kwargs or {}))
-        if type(result) is torch.Tensor and not result.is_meta:
-            self.elements = max(self.elements, result.untyped_storage().nbytes() // result.itemsize)
-        return result
 
 
 def test_padding_is_not_computed_and_no_mask_is_built(ranks):

@@ -7,15 +7,15 @@ import pytest
 import torch
 import torch.distributed as dist
 import transformers
-from parity import assert_close
 from safetensors.torch import load_file
-from test_zero_3 import launched as launched
-from tiny_models import packed, text, tiny
+from support.frameworks.zero_3 import launched as launched
+from support.groups import gloo
+from support.parity import assert_close
+from support.tiny_models import packed, text, tiny
+from support.versions import needs
 from torch import nn
-from versions import needs
 
 import seqsync.torch
-from _models.test_scripts import gloo
 from seqsync.torch import explain, parallelize, register_rule
 
 pytestmark = [

@@ -8,21 +8,18 @@ from unittest import mock
 import pytest
 import torch
 import torch.nn.functional as F
-from parity import assert_same_gradients, pair
-from tiny_models import text, tiny
+from support.counted_activations import counts_activations
+from support.models.scripts import Applies
+from support.parity import assert_same_gradients, pair
+from support.tiny_models import text, tiny
+from support.versions import needs
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from versions import needs
 
-from _models.test_verify import Applies
 from seqsync import SeqsyncWarning
 from seqsync.torch import explain, parallelize, unsplit, world_size
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.reporting.activations import Measurement
-
-counts_activations = pytest.mark.skipif(
-    not compat.SHOWS_SAVED_TENSORS, reason="this PyTorch does not show saved tensors"
-)
 
 
 def saved_bytes(model, step, with_output=True):

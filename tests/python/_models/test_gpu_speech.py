@@ -3,8 +3,8 @@
 import pytest
 import torch
 import transformers
-from gpu.support import cuda
-from parity import assert_close, assert_same_gradients, pair
+from support.gpus import cuda
+from support.parity import assert_close, assert_same_gradients, pair
 
 import seqsync.torch
 

@@ -6,14 +6,14 @@ import warnings
 
 import pytest
 import torch
-from parity import assert_same_gradients, pair
-from tiny_models import compare, text, tiny
+from support.groups import gloo
+from support.parity import assert_same_gradients, pair
+from support.tiny_models import compare, text, tiny
+from support.versions import has
 from torch import nn
 from transformers.activations import NewGELUActivation
-from versions import has
 
 import seqsync
-from _models.test_scripts import gloo
 from seqsync.torch._models import hooks
 
 LIMIT = 0.003

@@ -10,8 +10,8 @@ import pytest
 import torch
 import torch.distributed as dist
 import transformers
-from parity import assert_close, assert_same_gradients, pair
-from tiny_models import text, tiny
+from support.parity import assert_close, assert_same_gradients, pair
+from support.tiny_models import text, tiny
 from torch import nn
 from torch.nn import functional as F
 

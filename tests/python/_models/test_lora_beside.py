@@ -6,48 +6,14 @@ from unittest import mock
 
 import pytest
 import torch
-from parity import assert_same_gradients
+from support.models.lora_beside import Frozen, with_lora
+from support.parity import assert_same_gradients
 from torch import nn
 from torch.utils._python_dispatch import return_and_correct_aliasing
-from torch.utils.checkpoint import checkpoint
 
 import seqsync
 from seqsync.torch import Speeds, data_parallel_rank, parallelize, rank, register_rule, verify
 from seqsync.torch._models import comparison, model_state
-
-
-class Frozen(nn.Module):
-    def __init__(self, reentrant=False, middle=torch.tanh):
-        super().__init__()
-        self.blocks = nn.ModuleList(nn.Sequential(nn.Linear(16, 16)) for _ in range(2))
-        self.requires_grad_(False)
-        self.reentrant = reentrant
-        self.middle = middle
-
-    def forward(self, x):
-        for block in self.blocks:
-            x = checkpoint(block, x, use_reentrant=True) if self.reentrant else block(x)
-            x = self.middle(x)
-        return x
-
-
-class Lora(nn.Module):
-    def __init__(self, layer):
-        super().__init__()
-        self.down = nn.Linear(16, 4, bias=False)
-        self.up = nn.Linear(4, 16, bias=False)
-        self.strength = 1.0
-        self.frozen = layer.forward
-        layer.forward = self.forward
-
-    def forward(self, x):
-        return self.frozen(x) + self.strength * self.up(self.down(x))
-
-
-def with_lora(**options):
-    torch.manual_seed(0)
-    model = Frozen(**options)
-    return model, Lora(model.blocks[1][0])
 
 
 def step(model, tokens=64):

@@ -8,12 +8,13 @@ import inspect
 
 import pytest
 import torch
-from test_zero_3 import configuration, initialize, launched  # noqa: F401
+from support.frameworks.zero_3 import configuration, initialize
+from support.frameworks.zero_3 import launched as launched
+from support.groups import gloo
+from support.versions import needs
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from versions import needs
 
-from _models.test_scripts import gloo
 from seqsync.torch._core.averaging import owners
 from seqsync.torch._internals import compat
 from seqsync.torch._models.frameworks import scales_own_loss

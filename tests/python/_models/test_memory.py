@@ -7,17 +7,16 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.fsdp
-from parity import assert_close, assert_same_gradients, gradient, pair
-from tiny_models import PACKS, packed, text, tiny
+from support.groups import gloo
+from support.parity import assert_close, assert_same_gradients, gradient, pair
+from support.tiny_models import PACKS, packed, text, tiny
+from support.versions import has, needs
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
-from versions import has, needs
 
 import seqsync.torch
 from seqsync.torch import local_part, rank, token_log_probs, world_size
-
-from .test_scripts import gloo
 
 WIDTH, CLASSES, SAMPLES, TOKENS = 32, 400, 30, 300
 ROWS = SAMPLES * TOKENS

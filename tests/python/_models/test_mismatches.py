@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from parity import assert_same_gradients, pair
+from support.parity import assert_same_gradients, pair
 from torch import nn
 
 import seqsync.torch

@@ -9,7 +9,7 @@ import warnings
 
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients, pair
+from support.parity import assert_close, assert_same_gradients, pair
 from torch import nn
 from torch.autograd import Function
 from torch.autograd.graph import saved_tensors_hooks

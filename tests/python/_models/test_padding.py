@@ -6,16 +6,17 @@ import peft
 import pytest
 import torch
 import transformers
-from _sharded.test_attention import RIGHT, host, split
-from _sharded.test_attention import compare as is_planned_and_right
 from accelerate.utils import convert_outputs_to_fp32
-from parity import assert_close, assert_same_gradients, pair
-from tiny_models import PACKS, compare, packed, text, tiny
+from support.models.operators import Largest, both, rows_of_products
+from support.parity import assert_close, assert_same_gradients, pair
+from support.sharded.attention import RIGHT
+from support.sharded.attention import compare as is_planned_and_right
+from support.sharded.calls import host, split
+from support.tiny_models import PACKS, compare, packed, text, tiny
+from support.versions import needs
 from torch import nn
-from versions import needs
 
 import seqsync.torch
-from _models.test_exactness import Largest, both, rows_of_products
 from seqsync.torch import rank, whole
 
 pytestmark = pytest.mark.oldest

@@ -6,8 +6,10 @@ from unittest import mock
 import pytest
 import torch
 import transformers
-from parity import assert_close, pair
-from tiny_models import compare, text, tiny
+from support.models.scripts import mixing, patching
+from support.parity import assert_close, pair
+from support.tiny_models import compare, text, tiny
+from support.versions import has
 from torch import nn
 from torch.nn import functional as F
 from transformers import masking_utils
@@ -15,27 +17,8 @@ from transformers.models.bloom import modeling_bloom as bloom
 from transformers.models.llama import modeling_llama as llama
 from transformers.models.mixtral import modeling_mixtral as mixtral
 from transformers.models.mpt import modeling_mpt as mpt
-from versions import has
 
 pytestmark = pytest.mark.oldest
-
-
-def mixing(function, axis=-2):
-    """Looks like `function`, and adds each token's result to that of the next."""
-
-    @functools.wraps(function)
-    def patch(*args, **kwargs):
-        result = function(*args, **kwargs)
-        if isinstance(result, tuple):
-            first, *others = result
-            return first + first.roll(1, 1), *others
-        return result + result.roll(1, axis)
-
-    return patch
-
-
-def patching(owner, name, axis=-2):
-    return mock.patch.object(owner, name, mixing(getattr(owner, name), axis))
 
 
 def built(kind):

@@ -2,11 +2,11 @@
 
 import pytest
 import torch
-from parity import assert_close, gradient, pair
-from tiny_models import LARGE, PACKS, packed, text, tiny
+from support.groups import gloo
+from support.parity import assert_close, gradient, pair
+from support.tiny_models import LARGE, PACKS, packed, text, tiny
 from torch import nn
 
-from _models.test_scripts import gloo
 from seqsync.torch import rank
 
 

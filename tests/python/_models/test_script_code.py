@@ -5,14 +5,14 @@ from unittest import mock
 
 import pytest
 import torch
-from parity import assert_close, pair
-from tiny_models import compare, text, tiny
+from support.models.scripts import patching
+from support.parity import assert_close, pair
+from support.tiny_models import compare, text, tiny
 from torch import nn
 from torch.nn import functional as F
 from transformers.models.llama import modeling_llama as llama
 
 import seqsync.torch
-from _models.test_patches import patching
 from seqsync.torch._sharded.interop import unpatched
 
 pytestmark = pytest.mark.oldest

@@ -11,38 +11,18 @@ import pytest
 import torch
 import torch.distributed as dist
 import transformers
-from parity import assert_close, assert_same_gradients, pair
-from tiny_models import packed, text, tiny
+from support.groups import gloo
+from support.models.diffusion import flux, predict
+from support.models.scripts import own_loss, through_backbone, through_layers
+from support.parity import assert_close, assert_same_gradients, pair
+from support.tiny_models import packed, text, tiny
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
-from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 
 import seqsync.torch
-from _models.test_diffusion import flux, predict
 from seqsync.torch import Context, rank
-
-
-def gloo(folder):
-    store, size = dist.FileStore(str(folder / "store")), int(os.environ["WORLD_SIZE"])
-    dist.init_process_group("gloo", store=store, rank=int(os.environ["RANK"]), world_size=size)
-
-
-def own_loss(logits, batch):
-    return F.cross_entropy(logits[:, :-1].mT, batch["labels"][:, 1:])
-
-
-def through_backbone(model, batch):
-    return own_loss(model.lm_head(model.model(batch["input_ids"]).last_hidden_state), batch)
-
-
-def through_layers(model, batch):
-    x = model.model.embed_tokens(batch["input_ids"])
-    rotary = model.model.rotary_emb(x, torch.arange(x.shape[1])[None])
-    for layer in model.model.layers:
-        x = layer(x, attention_mask=None, position_embeddings=rotary)
-    return own_loss(model.lm_head(x), batch)
 
 
 def with_cache(model, batch):

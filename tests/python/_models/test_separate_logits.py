@@ -2,14 +2,14 @@
 
 import pytest
 import torch
-from parity import assert_close
-from tiny_models import text, tiny
+from support.groups import gloo
+from support.models.separate_batches import BOTH, FIRST, compare, force, separate
+from support.parity import assert_close
+from support.tiny_models import text, tiny
 from torch import nn
 from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 
-from _models.test_scripts import gloo
-from _models.test_separate import BOTH, FIRST, compare, force, separate
 from seqsync.torch import rank
 
 CLASSES = 1200

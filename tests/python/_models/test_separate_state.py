@@ -12,14 +12,23 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from parity import assert_same_gradients
+from support.groups import gloo
+from support.models.lora_beside import with_lora
+from support.models.separate_batches import (
+    BOTH,
+    FIRST,
+    Encoder,
+    average,
+    compare,
+    force,
+    separate,
+    train,
+)
+from support.parity import assert_same_gradients
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import seqsync
-from _models.test_lora_beside import with_lora
-from _models.test_scripts import gloo
-from _models.test_separate import BOTH, FIRST, Encoder, average, compare, force, separate, train
 from seqsync.errors import UnsupportedError
 from seqsync.torch import explain, parallelize, rank, verify
 from seqsync.torch._models.separate import unsent

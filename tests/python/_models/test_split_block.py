@@ -9,12 +9,13 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from parity import assert_close, assert_same_gradients, gradient, pair
-from tiny_models import text, tiny
+from support.models.autoencoders import VAES
+from support.parity import assert_close, assert_same_gradients, gradient, pair
+from support.tiny_models import text, tiny
+from support.versions import needs
 from torch import nn
 from torch.nn import functional as F
 from torch.utils import checkpoint as checkpoints
-from versions import needs
 
 from seqsync import Error, SeqsyncWarning, UnsupportedError
 from seqsync.torch import explain, local_part, parallelize, rank, split, unsplit, verify, world_size
@@ -324,14 +325,6 @@ def language_model():
 @pytest.mark.thorough
 def test_a_checkpointed_backbone_and_generate_in_a_block(ranks):
     ranks(language_model)
-
-
-SIZES = {"block_out_channels": (8,) * 4, "layers_per_block": 1, "norm_num_groups": 2}
-VAES = {
-    "Wan": {"base_dim": 8, "z_dim": 4, "dim_mult": [1] * 4, "num_res_blocks": 1},
-    "CogVideoX": SIZES,
-    "HunyuanVideo": SIZES,
-}
 
 
 def cached_frames(cache):

@@ -8,18 +8,18 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from parity import assert_close, assert_same_gradients, error, gradient, pair
-from tiny_models import compare, packed, text, tiny
+from support.groups import gloo
+from support.models import diffusion
+from support.models.separate_batches import conformer
+from support.parity import assert_close, assert_same_gradients, error, gradient, pair
+from support.tiny_models import compare, packed, text, tiny
+from support.versions import needs
 from torch import nn
 from torch.nn import functional as F
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
-from versions import needs
 
 import seqsync.torch
-from _models import test_diffusion as diffusion
-from _models.test_scripts import gloo
-from _models.test_separate import conformer
 from seqsync.errors import SeqsyncWarning
 from seqsync.torch import explain, parallelize
 

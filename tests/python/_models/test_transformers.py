@@ -9,19 +9,11 @@ import pytest
 import torch
 import transformers
 from huggingface_hub import snapshot_download
-from parity import TOLERANCE, assert_close, assert_same_gradients, error, gradient, pair
-from tiny_models import (
-    DECODERS,
-    PACKS,
-    WITH_OPTIONS,
-    compare,
-    packed,
-    text,
-    tiny,
-)
+from support.parity import TOLERANCE, assert_close, assert_same_gradients, error, gradient, pair
+from support.tiny_models import DECODERS, PACKS, WITH_OPTIONS, compare, packed, text, tiny
+from support.versions import has, needs
 from torch import nn
 from transformers import AutoModel, AutoModelForCausalLM
-from versions import has, needs
 
 import seqsync.torch
 

@@ -9,27 +9,19 @@ from unittest import mock
 import pytest
 import torch
 from model_sweep import catalogue, measure
-from parity import assert_close, assert_same_gradients, gradient, pair
-from tiny_models import DECODERS, WITH_OPTIONS, text, tiny
+from support.groups import gloo
+from support.models.catalogue import CASES
+from support.models.scripts import Applies
+from support.parity import assert_close, assert_same_gradients, gradient, pair
+from support.tiny_models import DECODERS, WITH_OPTIONS, text, tiny
+from support.versions import needs
 from torch import nn
 from torch.utils._pytree import tree_map_only
-from versions import needs
 
 import seqsync.torch
-from _models.test_catalogue import CASES
-from _models.test_scripts import gloo
 from seqsync.torch import parallelize, rank, verify
 from seqsync.torch._models import model_state
 from seqsync.torch._models.adapter import Adapter
-
-
-class Applies(nn.Module):
-    def __init__(self, function):
-        super().__init__()
-        self.function = function
-
-    def forward(self, x):
-        return self.function(x)
 
 
 def around(middle, **options):

@@ -11,10 +11,10 @@ import mock_gpu
 import pytest
 import torch
 import transformers
-from gpu.support import warned
+from support.gpus import warned
+from support.versions import needs
 from torch import nn
 from transformers.models.qwen2_5_vl import modeling_qwen2_5_vl as qwen
-from versions import needs
 
 import seqsync.torch
 from seqsync.torch._internals import versions

@@ -6,13 +6,13 @@ import warnings
 import pytest
 import torch
 import transformers
-from parity import assert_close, assert_same_gradients, pair
-from tiny_models import text, tiny
+from support.groups import gloo
+from support.parity import assert_close, assert_same_gradients, pair
+from support.tiny_models import text, tiny
 from torch import nn
 from torch.nn import functional as F
 
 import seqsync.torch
-from _models.test_scripts import gloo
 from seqsync.torch import explain, parallelize, rank
 
 

@@ -5,20 +5,18 @@ from unittest import mock
 
 import pytest
 import torch
-from parity import assert_close
+from support.parity import assert_close
+from support.sharded.attention import RIGHT, TOKENS, K, Q, compare
+from support.sharded.calls import host, split
+from support.versions import has
 from torch.nn import functional as F
-from versions import has
 
-from _sharded.support import host, split
 from seqsync.torch import Mask
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.attention import masks
 from seqsync.torch._sharded.rules import planned_attention
 
-TOKENS = 48
-Q, K = torch.arange(TOKENS)[:, None], torch.arange(TOKENS)
 DOCUMENTS = torch.tensor([0] * 20 + [1] + [2] * 27)
-RIGHT = K < torch.tensor([TOKENS, 30]).view(2, 1, 1, 1)
 
 
 def planned_masks():
@@ -52,25 +50,6 @@ def test_masks_are_recognized():
     for mask, expected in planned_masks():
         found = masks.sequences(masks.keys_of_tensor(mask, TOKENS), torch.ones(2, TOKENS).bool())
         assert found.masks == expected if expected else any(each.areas for each in found.masks)
-
-
-def compare(model, mask, axes, queries=TOKENS, **options):
-    """Returns whether the call was planned."""
-    torch.manual_seed(0)
-    leaves = [torch.randn(2, 3, n, 8, requires_grad=True) for n in (queries, TOKENS, TOKENS)]
-    weights, results = torch.randn(2, 3, queries, 8), []
-
-    def run(prepare):
-        return F.scaled_dot_product_attention(*map(prepare, leaves), mask, **options)
-
-    attention = planned_attention.prepare_self_attention
-    with mock.patch.object(planned_attention, "prepare_self_attention", wraps=attention) as step:
-        outputs = model(lambda: run(lambda x: split(x, axes, 1))), run(torch.clone)
-    wanted = leaves + [mask] * bool(mask is not None and mask.requires_grad)
-    results = [(out, *torch.autograd.grad((out * weights).sum(), wanted)) for out in outputs]
-    for actual, expected in zip(*results, strict=True):
-        assert_close(actual, expected)
-    return step.called
 
 
 def all_masks():

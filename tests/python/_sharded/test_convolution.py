@@ -4,11 +4,11 @@ import random
 
 import pytest
 import torch
-from parity import assert_close
+from support.parity import assert_close
+from support.sharded.calls import host, split
 from torch.nn import functional as F
 
 import seqsync.torch
-from _sharded.support import host, split
 
 
 def convolutions():

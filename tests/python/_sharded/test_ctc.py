@@ -8,13 +8,11 @@ import pytest
 import torch
 import torch.distributed as dist
 import transformers
-from _split.support import WIDTH, Net, compare, expecting
-from gpu.test_turns_in_call import compare_on_gpus
+from support.split.jobs import WIDTH, Net, compare, compare_on_gpus, expecting
+from support.split.variable import set_variable
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
-from turns.support import launch as launch
-from turns.support import set_variable
 
 from seqsync.torch._sharded.logits import ctc
 from seqsync.torch._sharded.logits.formula import Formula

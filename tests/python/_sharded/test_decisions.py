@@ -6,11 +6,11 @@ from unittest import mock
 
 import pytest
 import torch
+from support.sharded import operator_samples, random_programs
+from support.sharded.calls import host, split
 from torch.nn import functional as F
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from _sharded import operator_samples, test_operators, test_programs
-from _sharded.support import host, split
 from seqsync.torch import whole
 from seqsync.torch._sharded import decisions
 from seqsync.torch._sharded.call import running
@@ -104,8 +104,8 @@ def twice(function):
 
 
 def repeated_programs():
-    with mock.patch.object(test_programs, "run", twice(test_programs.run)):
-        test_programs.programs(range(60))
+    with mock.patch.object(random_programs, "run", twice(random_programs.run)):
+        random_programs.programs(range(60))
 
 
 @pytest.mark.thorough
@@ -115,7 +115,7 @@ def test_repeated_random_programs(ranks):
 
 def repeated_samples():
     with mock.patch.object(operator_samples, "outcome", twice(operator_samples.outcome)):
-        return test_operators.with_rules(part=None)
+        return operator_samples.with_rules(part=None)
 
 
 @pytest.mark.slow

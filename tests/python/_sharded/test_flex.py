@@ -9,10 +9,10 @@ import shutil
 import warnings
 
 import pytest
-import tiny_models
 import torch
-from _models import test_diffusion
-from parity import assert_close, assert_same_gradients, pair
+from support import tiny_models
+from support.models import diffusion
+from support.parity import assert_close, assert_same_gradients, pair
 from torch import nn
 from torch._inductor.utils import run_and_get_code
 from torch.utils.checkpoint import checkpoint
@@ -289,10 +289,10 @@ def test_transformers(ranks):
 
 def _diffusers():
     _prepare()
-    wan, batch = test_diffusion.wan()
+    wan, batch = diffusion.wan()
     wan.set_attention_backend("flex")
     model, reference = pair(wan)
-    test_diffusion.compare(model, reference, batch(1, 4, 7))
+    diffusion.compare(model, reference, batch(1, 4, 7))
     assert not _has_gathered(model)
 
 

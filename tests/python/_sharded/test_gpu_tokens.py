@@ -7,8 +7,9 @@ from unittest import mock
 import diffusers
 import pytest
 import torch
-from _models.test_diffusion import attention_of_pytorch_2_4, compare  # noqa: F401
-from parity import pair
+from support.models.diffusion import attention_of_pytorch_2_4 as attention_of_pytorch_2_4
+from support.models.diffusion import compare
+from support.parity import pair
 from torch import nn
 from torch.nn import functional as F
 

@@ -7,16 +7,16 @@ from unittest import mock
 import mock_gpu
 import pytest
 import torch
-from _core.test_groups import seqctl
-from gpu.support import cuda, loss_of
-from parity import assert_close, assert_same_gradients, pair
-from tiny_models import text, tiny
+from support.gpus import cuda, loss_of
+from support.groups import seqctl
+from support.parity import assert_close, assert_same_gradients, pair
+from support.sharded.calls import host, split
+from support.tiny_models import text, tiny
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import seqsync.torch
-from _sharded.support import host, split
 from seqsync.torch._core.readings import LatestLoss, Readings
 from seqsync.torch._sharded.attention import masks
 

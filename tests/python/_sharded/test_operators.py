@@ -4,21 +4,12 @@ import os
 
 import pytest
 import torch
-from parity import assert_close, pair
+from support.parity import assert_close, pair
+from support.sharded import operator_samples
+from support.sharded.operator_samples import with_rules
 
 import seqsync.torch
-from _sharded import operator_samples
 from seqsync.torch._sharded.tensor import Sharded
-
-
-def with_rules(part):
-    """Without a `part`, every sixth. `tests/bench/models` runs more samples and operators."""
-    from torch.testing._internal.common_methods_invocations import op_db
-
-    ruled = [op for op in op_db if operator_samples.has_rule(op) and "masked." not in op.name]
-    others = [op for number, op in enumerate(ruled) if number % 6]
-    chosen = ruled[::6] if part is None else others[part::3]
-    return operator_samples.run(3, lambda op: any(op is x for x in chosen))
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ import warnings
 
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients, pair
+from support.parity import assert_close, assert_same_gradients, pair
 from torch import nn
 from torch.nn import functional as F
 

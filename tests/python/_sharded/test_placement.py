@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from support.sharded.calls import host
 
-from _sharded.support import host
 from seqsync.torch._plan import tables
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._sharded import moves

@@ -6,7 +6,7 @@ import warnings
 
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients
+from support.parity import assert_close, assert_same_gradients
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint

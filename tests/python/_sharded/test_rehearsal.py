@@ -5,10 +5,10 @@ import os
 
 import pytest
 import torch
+from support.sharded import operator_samples
 from torch import fx, nn
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
-from _sharded import operator_samples
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.rules.pointwise import is_pointwise
 

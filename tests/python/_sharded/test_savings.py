@@ -7,14 +7,14 @@ import random
 
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients, pair
+from support.parity import assert_close, assert_same_gradients, pair
+from support.sharded.calls import host, split
 from torch import nn
 from torch.nn import functional as F
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 import seqsync.torch
-from _sharded.support import host, split
 from seqsync.torch import explain, local_part, shard, whole
 
 BLOCKS = 1  # the variant of `split` with one range for each rank

@@ -2,11 +2,11 @@
 
 import pytest
 import torch
-from tiny_models import text, tiny
+from support.sharded.calls import host, split
+from support.tiny_models import text, tiny
 from torch.nn import functional as F
 
 import seqsync.torch
-from _sharded.support import host, split
 from seqsync.errors import UnsupportedError
 
 MISTAKES = {

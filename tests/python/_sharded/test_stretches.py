@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients
+from support.parity import assert_close, assert_same_gradients
 from torch import nn
 from torch.nn import functional as F
 
@@ -198,7 +198,7 @@ def test_a_block_assigns_to_the_data_of_its_input(ranks):
 
 
 def language_model(kind):
-    from tiny_models import packed, tiny
+    from support.tiny_models import packed, tiny
 
     model = tiny(kind)
     batches = [packed(*x) for x in ((40, 9, 23), (70, 6, 12, 5), (17, 30, 11, 20, 23), (50, 27))]

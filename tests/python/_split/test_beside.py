@@ -2,13 +2,12 @@
 
 import pytest
 import torch.distributed as dist
-from turns.support import launch as launch
-from turns.support import set_variable
-from versions import needs
+from support.split import beside
+from support.split.jobs import Job
+from support.split.variable import set_variable
+from support.versions import needs
 
 import seqsync.torch
-from _split import beside
-from _split.support import Job
 
 TOLERANCE = 1e-4  # of the relative error of each result
 

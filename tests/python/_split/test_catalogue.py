@@ -3,9 +3,8 @@
 import pytest
 import torch.distributed as dist
 from model_sweep import catalogue, measure
-from parity import TOLERANCE
-from turns.support import launch as launch
-from turns.support import set_variable
+from support.parity import TOLERANCE
+from support.split.variable import set_variable
 
 MODELS = """llama mamba2 qwen3_5_text deepseek_v3 gpt_oss nemotron_h t5:seq2seq modernbert:masked
     whisper:speech wav2vec2 parakeet_ctc vits qwen2_vl:image qwen3_vl:image gemma3:image

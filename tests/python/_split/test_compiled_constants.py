@@ -7,16 +7,15 @@ import os
 import pytest
 import torch
 import torch.distributed as dist
-from gpu.test_turns_in_call import join
+from support.gpus import join
+from support.split.jobs import WIDTH, Job, compare, error
+from support.split.mistakes import HIDDEN, hidden
+from support.split.variable import set_variable
+from support.versions import needs
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from turns.support import launch as launch
-from turns.support import set_variable
-from versions import needs
 
 import seqsync.torch
-from _split.support import WIDTH, Job, compare, error
-from _split.test_refusals import HIDDEN, hidden
 
 flex = pytest.importorskip("torch.nn.attention.flex_attention", reason="needs torch 2.5")
 

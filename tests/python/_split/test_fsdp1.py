@@ -9,19 +9,27 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from gpu.test_turns_in_call import compare_on_gpus
+from support.split import loops, short, states
+from support.split.jobs import (
+    WIDTH,
+    Block,
+    Job,
+    Net,
+    compare,
+    compare_on_gpus,
+    error,
+    expecting,
+    in_fsdp1,
+)
+from support.split.variable import set_variable
+from support.versions import needs
 from torch import nn
 from torch.distributed import fsdp
 from torch.distributed.algorithms._checkpoint import checkpoint_wrapper
 from torch.distributed.algorithms._comm_hooks import default_hooks
 from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
-from turns.support import launch as launch
-from turns.support import set_variable
-from versions import needs
 
 import seqsync.torch
-from _split import loops, short, states
-from _split.support import WIDTH, Block, Job, Net, compare, error, expecting, in_fsdp1
 from seqsync.torch._internals import private_names
 
 pytestmark = pytest.mark.slow

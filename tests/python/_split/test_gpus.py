@@ -1,4 +1,4 @@
-"""A relay and a replay run on mock GPUs for every commit. gpu/test_turns_in_call.py has more."""
+"""A relay, a replay and offered calls on mock GPUs. test_gpu_loops.py has more loops."""
 
 import os
 from unittest import mock
@@ -6,21 +6,14 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from gpu.test_turns_in_call import compare_on_gpus
+from support.split import offered_calls
+from support.split.jobs import PROBES, WIDTH, Block, Net, compare_on_gpus, expecting
+from support.split.loops import relay_and_replay
+from support.split.short import threshold
+from support.split.variable import set_variable
 from torch import nn
-from turns.support import set_variable
-
-from _split import test_offers
-from _split.short import threshold
-from _split.support import PROBES, WIDTH, Block, Net, error, expecting
 
 pytestmark = pytest.mark.slow
-
-
-def relay_and_replay(job):
-    """The collective makes the third step a replay."""
-    model = job.wrap()
-    job.train(model, lambda x, step: job.gathered(error(model(x), x), step == 2))
 
 
 def test_ddp_and_fsdp(gpus, tmp_path):
@@ -45,27 +38,27 @@ def sync_batch_norm(job):
         net.blocks = nn.ModuleList(Normalized() for _ in range(2))
         return net
 
-    test_offers.train(job, job.wrap(make), steps=2)
+    offered_calls.train(job, job.wrap(make), steps=2)
 
 
 @expecting(whole=True, warning="its turn has failed: TypeError")
-def offered_calls(job):
+def calls_beside_the_training(job):
     with threshold("0"):
-        with test_offers.splitting():
-            test_offers.validation_teacher_and_backbone(job)
-            test_offers.open_file_and_checkpoint(job)
-        test_offers.failure_before_a_backward_pass(job)
+        with offered_calls.splitting():
+            offered_calls.validation_teacher_and_backbone(job)
+            offered_calls.open_file_and_checkpoint(job)
+        offered_calls.failure_before_a_backward_pass(job)
 
 
 @pytest.mark.thorough
 def test_offered_calls(gpus, tmp_path):
-    cases = [("none", test_offers.hooks_that_average), ("DDP", sync_batch_norm)]
-    gpus(compare_on_gpus, tmp_path, 2, [*cases, ("DDP", offered_calls)])
+    cases = [("none", offered_calls.hooks_that_average), ("DDP", sync_batch_norm)]
+    gpus(compare_on_gpus, tmp_path, 2, [*cases, ("DDP", calls_beside_the_training)])
 
 
 def with_gradients_on_the_host(folder):
-    loops = test_offers.steps_in_hooks, test_offers.hooks_that_average
-    loops += (test_offers.failure_in_a_backward_pass,)
+    loops = offered_calls.steps_in_hooks, offered_calls.hooks_that_average
+    loops += (offered_calls.failure_in_a_backward_pass,)
     with mock.patch("seqsync.torch._split.backward.parking._KEPT_BYTES", 0), threshold("0"):
         compare_on_gpus(folder, 2, [("none", loop) for loop in loops])
 

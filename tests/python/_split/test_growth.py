@@ -16,15 +16,13 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
-from gpu.test_turns_in_call import compare_on_gpus
+from support.split.jobs import Job, Net, compare, compare_on_gpus, error, expecting, run
+from support.split.states import train
+from support.split.variable import set_variable
+from support.versions import needs
 from torch.utils._pytree import tree_leaves
-from turns.support import launch as launch
-from turns.support import set_variable
-from versions import needs
 
 import seqsync
-from _split.states import train
-from _split.support import Job, Net, compare, error, expecting, run
 from seqsync.torch._split.state.large import lending
 from seqsync.torch._split.state.large.chunks import Chunk
 

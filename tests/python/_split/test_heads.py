@@ -8,16 +8,15 @@ import peft
 import pytest
 import torch
 import transformers
-from tiny_models import tiny
+from support.frameworks.trainers import SGD, padded, samples
+from support.split import trainer_runs
+from support.split.jobs import WIDTH, Net, compare, count, expecting
+from support.tiny_models import tiny
+from support.versions import needs
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn import functional as F
-from turns import test_trainer
-from turns.support import launch as launch
-from turns.support import with_deepspeed as with_deepspeed
-from versions import needs
 
-from _split.support import WIDTH, Net, compare, count, expecting
 from seqsync.torch._sharded.logits.head import Head
 from seqsync.torch._split.outputs.logits.tensor import is_deferred
 from seqsync.torch._split.outputs.logits.terms import heads_of
@@ -227,8 +226,8 @@ def lora_of_peft(folder):
     config = peft.LoraConfig(target_modules=["q_proj", "lm_head"], init_lora_weights=False)
     model = peft.get_peft_model(tiny(vocab_size=CLASSES, tie_word_embeddings=False), config)
     options = {"max_steps": 2, "per_device_train_batch_size": 3, "remove_unused_columns": False}
-    arguments = transformers.TrainingArguments(folder, **test_trainer.SGD | options)
-    trainer = transformers.Trainer(model, arguments, test_trainer.padded, test_trainer.samples())
+    arguments = transformers.TrainingArguments(folder, **SGD | options)
+    trainer = transformers.Trainer(model, arguments, padded, samples())
     compute = Head.compute
 
     def only_narrow(head):
@@ -236,11 +235,11 @@ def lora_of_peft(folder):
         return compute(head)
 
     with mock.patch.object(Head, "compute", only_narrow):
-        return {"LoRA": test_trainer.trained(trainer)}
+        return {"LoRA": trainer_runs.trained(trainer)}
 
 
 def test_a_lora_of_peft_on_padded_batches(launch, tmp_path):
-    launch(test_trainer.compare, lora_of_peft, tmp_path)
+    launch(trainer_runs.compare, lora_of_peft, tmp_path)
 
 
 def evaluation(job):

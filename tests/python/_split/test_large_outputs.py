@@ -6,25 +6,22 @@ import dataclasses
 import io
 import os
 import pickle
-from unittest import mock
 
 import pytest
 import safetensors.torch
 import torch
 import torch.distributed as dist
 import torch.utils.cpp_extension
-from gpu.test_turns_in_call import compare_on_gpus
+from support.split.jobs import WIDTH, compare, compare_on_gpus, expecting
+from support.split.large_outputs import assert_lazy, note, with_small_limits
+from support.split.loops import llama
+from support.split.short import threshold
+from support.split.variable import set_variable
+from support.versions import needs
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from turns.support import launch as launch
-from turns.support import set_variable
-from turns.support import with_deepspeed as with_deepspeed
-from versions import needs
 
 import seqsync
-from _split.loops import llama
-from _split.short import threshold
-from _split.support import WIDTH, compare, expecting
 
 pytestmark = pytest.mark.slow
 thorough = pytest.mark.thorough
@@ -69,16 +66,6 @@ class Net(nn.Module):
                 states.append(checkpoint(block, states[-1], use_reentrant=self.reentrant))
         self.turned = (2 * states[1]).mT
         return states[-1].tanh(), states, (states[2] > 0).long()
-
-
-def note(job, x):
-    """Logs a number that depends on the place of each element."""
-    values = x.detach().cpu().double().flatten()
-    job.log.append((values.abs() * torch.arange(len(values)).sqrt()).mean().item())
-
-
-def assert_lazy(x):
-    assert (type(x) is not torch.Tensor) == bool(os.environ.get("SEQSYNC_SPLIT"))
 
 
 @dataclasses.dataclass
@@ -275,15 +262,6 @@ def gradient_of_an_inner_output(job):
     job.backward(main.square().mean(), model)
     note(job, states[1].grad)
     job.step(model)
-
-
-def with_small_limits(function, *arguments):
-    with (
-        mock.patch("seqsync.torch._models.outputs.LARGE_BYTES", 1024),
-        mock.patch("seqsync.torch._models.split_call._small_bytes", lambda *_: 1024),
-        mock.patch("seqsync.torch._split.turns.request._OFFLOADED_BYTES", 256),
-    ):
-        function(*arguments)
 
 
 HABITS = [Loop(habit) for habit in ("replay", "write", "derivative", "all", "short")]

@@ -6,19 +6,12 @@ import types
 import pytest
 import torch
 import torch.distributed as dist
+from support.split.jobs import Net, compare, error, expecting
+from support.split.weights import MIXED, norm_of
 from torch import nn
 from transformers.utils import ModelOutput
-from turns.support import launch as launch
-
-from _split.support import Net, compare, error, expecting
 
 pytestmark = [pytest.mark.slow, pytest.mark.oldest]
-
-MIXED = "has read gradients before their average"
-
-
-def norm_of(model):
-    return sum(p.grad.norm().item() for p in model.parameters() if p.grad is not None)
 
 
 def read_from_step_2_on(job, rank, after_the_call):

@@ -9,31 +9,24 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from gpu.support import fully_shard
+from support.gpus import fully_shard
+from support.split import loops, states, weights
+from support.split.jobs import PROBES, WIDTH, Job, Net, cases, compare, count, error, expecting, run
+from support.split.variable import set_variable
+from support.versions import needs, needs_fsdp
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.utils.data import DataLoader
 from torch.utils.weak import WeakIdKeyDictionary
-from turns.support import launch as launch
-from turns.support import set_variable
-from turns.support import with_deepspeed as with_deepspeed
-from versions import needs
 
 import seqsync.torch
-from _split import loops, states, weights
-from _split.support import PROBES, WIDTH, Job, Net, compare, count, error, expecting, run
 from seqsync.torch._core.consistency import handshakes
 from seqsync.torch._split.backward import weight_hooks
 
 pytestmark = pytest.mark.slow
 
 thorough = pytest.mark.thorough
-needs_fsdp = needs("torch", "2.6", "FSDP2 on CPUs")
 COMMON = *loops.FOR_ALL_WRAPPERS, *states.FOR_ALL_WRAPPERS
-
-
-def cases(wrapper, *functions):
-    return [(wrapper, function) for function in functions]
 
 
 @pytest.mark.oldest
@@ -44,7 +37,7 @@ def test_the_usual_loops(launch):
         "seqsync: SEQSYNC_SPLIT=2 splits Net over groups of 2 ranks; the daemon sums the gradients"
     )
     assert "repeats 1 of 2 forward passes of Net, which adds 12% to 17%" in lines[1]
-    assert "since a collective at " in lines[1] and "support.py:" in lines[1]
+    assert "since a collective at " in lines[1] and "jobs.py:" in lines[1]
     # A relay repeats only one pass, at first. So does each step of a replay, which outlasts its
     # cause by one step.
     passes = [(split["passes"], plain["passes"]) for split, plain, _ in runs[:3]]

@@ -9,13 +9,13 @@ import mock_gpu
 import pytest
 import torch
 import torch.distributed as dist
-from gpu.test_turns_in_call import join
+from support.gpus import join
+from support.split import mistakes
+from support.split.jobs import PROBES, WIDTH, Job, Net
+from support.split.variable import set_variable
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from turns.support import set_variable
 
-from _split import test_refusals
-from _split.support import PROBES, WIDTH, Job, Net
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.interop import new_memory
 
@@ -112,10 +112,10 @@ def test_offloaded_checkpoints_are_not_zeroed_first(gpus):
 
 def _with_fault(folder, mistake):
     join(folder)
-    return test_refusals._make(mistake, "cuda")
+    return mistakes.error_of(mistake, "cuda")
 
 
-OF_VALUES = [(x, text) for x, text, _ in test_refusals.MISTAKES if "values to" in text]
+OF_VALUES = [(x, text) for x, text, _ in mistakes.MISTAKES if "values to" in text]
 
 
 @pytest.mark.thorough

@@ -12,14 +12,12 @@ import mock_gpu
 import pytest
 import torch
 import torch.distributed as dist
-from _core.test_groups import seqctl
-from gpu.test_turns_in_call import join
-from launch_support import until
-from turns.support import gloo, set_variable
-from turns.support import launch as launch
-from turns.support import with_deepspeed as with_deepspeed
+from support.gpus import join
+from support.groups import gloo, seqctl
+from support.processes import until
+from support.split.jobs import Job, error
+from support.split.variable import set_variable
 
-from _split.support import Job, error
 from seqsync import _run_job, _waits
 from seqsync.torch._split.reporting import sending
 from seqsync.torch._split.reporting.training import Training

@@ -10,17 +10,14 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from _models.test_call_plans import seqctl
+from support.groups import seqctl
+from support.split import loops, short, states, weights
+from support.split.jobs import PROBES, Job, Net, cases, compare, error, expecting
+from support.split.variable import set_variable
+from support.versions import needs
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
-from turns.support import launch as launch
-from turns.support import set_variable
-from turns.support import with_deepspeed as with_deepspeed
-from versions import needs
 
 import seqsync.torch
-from _split import loops, short, states, weights
-from _split.support import PROBES, Job, Net, compare, error, expecting
-from _split.test_loops import cases
 from seqsync._session import Session
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._split.short.tokens import TokenCounts, sizes_of

@@ -9,25 +9,14 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from gpu.test_turns_in_call import compare_on_gpus
+from support.split.jobs import WIDTH, Job, Net, compare, compare_on_gpus, error
+from support.split.signals import arm, send_if_armed
+from support.split.variable import set_variable
 from torch.utils.data import DataLoader
-from turns.support import launch as launch
-from turns.support import set_variable
 
-from _split.support import WIDTH, Job, Net, compare, error
 from seqsync.torch._split.waiting import signals
 
 pytestmark = pytest.mark.slow
-
-
-def arm():
-    """The flag is in the environment, which no turn lends or undoes."""
-    os.environ["TEST_SIGNAL_IS_DUE"] = "1"
-
-
-def send_if_armed(*_):
-    if os.environ.pop("TEST_SIGNAL_IS_DUE", None):
-        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
 
 def preempted(job, add_hook):

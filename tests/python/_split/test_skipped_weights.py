@@ -3,11 +3,8 @@
 import pytest
 import torch
 import torch.distributed as dist
-from gpu.test_turns_in_call import compare_on_gpus
+from support.split.jobs import Net, compare, compare_on_gpus, error, expecting
 from torch import nn
-from turns.support import launch as launch
-
-from _split.support import Net, compare, error, expecting
 
 pytestmark = pytest.mark.slow
 

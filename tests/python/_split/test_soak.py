@@ -20,17 +20,14 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from support.seeds import seeds_from
+from support.split.auto import compare_in_drawn_memory
+from support.split.jobs import PROBES, Net, compare, error
+from support.split.out_of_memory import ALONE, TOO_LONG
+from support.split.signals import arm, send_if_armed
+from support.split.weights import MIXED, norm_of
 from torch.cuda import OutOfMemoryError
 from torch.utils.flop_counter import FlopCounterMode
-from turns.support import launch as launch
-from turns.support import with_deepspeed as with_deepspeed
-
-from _split.auto.support import compare_in_drawn_memory
-from _split.support import PROBES, Net, compare, error
-from _split.test_drawn import seeds_from
-from _split.test_late_uses import MIXED, norm_of
-from _split.test_out_of_memory import ALONE, TOO_LONG
-from _split.test_signals import arm, send_if_armed
 
 pytestmark = pytest.mark.slow
 

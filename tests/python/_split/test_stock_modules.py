@@ -13,18 +13,17 @@ from typing import NamedTuple
 import pytest
 import torch
 import torch.distributed as dist
+from support.seeds import seeds_from
+from support.split.jobs import PROBES, count
+from support.split.short import threshold
+from support.split.variable import set_variable
+from support.versions import has, needs
 from torch import nn
 from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import rnn
-from turns.support import launch as launch
-from turns.support import set_variable
-from versions import has, needs
 
 import seqsync.torch
-from _split.short import threshold
-from _split.support import PROBES, count
-from _split.test_drawn import seeds_from
 from seqsync.torch._models.counts import counting
 
 pytestmark = pytest.mark.slow

@@ -11,18 +11,17 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from _models.test_scripts import gloo
-from launch_support import DEADLINE, until
+from support.groups import gloo
+from support.processes import DEADLINE, until
+from support.split import loops
+from support.split.jobs import WIDTH, Net, error, expecting, run
+from support.split.restarts import Service
+from support.split.sums import compare_sums, summed_share, train, usual
+from support.split.variable import set_variable
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
-from torch.nn.parallel import DistributedDataParallel
-from turns.support import launch as launch
-from turns.support import set_variable
 
 import seqsync
-from _split import loops
-from _split.support import WIDTH, Net, assert_same, error, expecting, run
-from _split.test_restarts import Service
 from seqsync import _run_job
 from seqsync._holds import gate
 
@@ -32,35 +31,12 @@ thorough = pytest.mark.thorough
 NET_BYTES = 4 * 10 * (WIDTH + 1) * WIDTH  # of the gradients of a `Net`
 
 
-def compare_sums(cases):
-    """Compares each loop with its plain run. Returns the log, and the bytes summed in each loop."""
-    cases = [case if isinstance(case, tuple) else (case, "DDP") for case in cases]
-    expected = [run(*case) for case in cases]
-    lines = set_variable(2)
-    summed = []
-    for case, plain in zip(cases, expected, strict=True):
-        before = _run_job.summed_bytes
-        assert_same(run(*case), plain, *case, 2)
-        summed.append(_run_job.summed_bytes - before)
-    return lines, summed
-
-
 def check_sums(launch, steps_by_case, workers=2):
     """Checks in how many steps of each loop the daemon has summed a `Net`, and returns the log."""
     results = launch(compare_sums, list(steps_by_case), workers=workers)
     for _, summed in results:
         assert [count / NET_BYTES for count in summed] == list(steps_by_case.values())
     return results[0][0]
-
-
-def train(job, model, steps=3):
-    job.train(model, lambda x, _: error(model(x), x), steps=steps)
-
-
-def usual(job):
-    model = job.wrap()
-    train(job, model)
-    assert getattr(model, "process_group", dist.group.WORLD) is dist.group.WORLD
 
 
 def views_of_small_buckets(job):
@@ -205,31 +181,6 @@ def test_a_small_quota_is_left_to_the_turns(launch, monkeypatch):
     monkeypatch.setenv("SEQSYNC_ARENA_LIMIT", "24M")  # in which one of the ranks finds room
     _, line = check_sums(launch, {usual: 0})
     assert "has Gloo sum the gradients from now on" in line
-
-
-class Product(nn.Module):
-    """Has its input as its gradient, in a bucket of several chunks."""
-
-    def __init__(self, dtype):
-        super().__init__()
-        self.weight = nn.Parameter(torch.zeros(2_500_003, dtype=dtype))
-
-    def forward(self, x):
-        return (self.weight * x).sum()
-
-
-def summed_share(dtype):
-    """Checks an average that every type holds exactly. Returns the daemon's share of it."""
-    model = DistributedDataParallel(Product(dtype))
-    weight = model.module.weight
-    shape = dist.get_world_size(), len(weight)
-    inputs = torch.randint(32, shape, generator=torch.Generator().manual_seed(0)).to(dtype)
-    inputs[0, :2] = torch.tensor([torch.inf, torch.nan])  # for which a loss scaler looks
-    before = _run_job.summed_bytes
-    model.reducer.prepare_for_backward([])
-    (weight * inputs[dist.get_rank()]).sum().backward()
-    torch.testing.assert_close(weight.grad, inputs.mean(0), rtol=0, atol=0, equal_nan=True)
-    return (_run_job.summed_bytes - before) / weight.nbytes
 
 
 @thorough

@@ -10,13 +10,12 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from tiny_models import tiny
-from turns.support import launch as launch
-from turns.support import set_variable
+from support.split.jobs import WIDTH, Job, Net, compare, error, expecting
+from support.split.short import threshold
+from support.split.variable import set_variable
+from support.tiny_models import tiny
 
 import seqsync.torch
-from _split.short import threshold
-from _split.support import WIDTH, Job, Net, compare, error, expecting
 from seqsync.torch._internals import compat
 
 pytestmark = [pytest.mark.slow, pytest.mark.oldest]

@@ -13,14 +13,13 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from tiny_models import tiny
+from support.split.jobs import PROBES, WIDTH, Job, Net, compare, count, error
+from support.split.variable import set_variable
+from support.tiny_models import tiny
+from support.versions import needs
 from torch.utils.flop_counter import FlopCounterMode
-from turns.support import launch as launch
-from turns.support import set_variable
-from versions import needs
 
 import seqsync.torch
-from _split.support import PROBES, WIDTH, Job, Net, compare, count, error
 from seqsync import _session
 
 pytestmark = pytest.mark.slow

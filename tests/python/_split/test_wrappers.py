@@ -1,6 +1,6 @@
 """Each wrapper averages the gradients of all turns, as it does those of one plain call.
 
-These are the few loops that run for every commit. test_loops.py has all of them, in the shares.
+These are the few loops that `deploy/test` runs. test_loops.py has all of them.
 """
 
 import os
@@ -8,12 +8,9 @@ from unittest import mock
 
 import pytest
 import torch
-from turns.support import launch as launch
-from turns.support import with_deepspeed as with_deepspeed
-from versions import needs
-
-from _split import loops
-from _split.support import Net, compare, count, error
+from support.split import loops
+from support.split.jobs import Net, compare, count, error
+from support.versions import needs
 
 
 def test_ddp(launch):

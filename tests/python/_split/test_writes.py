@@ -7,16 +7,15 @@ from unittest import mock
 
 import pytest
 import torch
+from support.split.jobs import WIDTH, Job, compare, expecting
+from support.split.large_outputs import assert_lazy, note, with_small_limits
+from support.split.short import threshold
+from support.split.variable import set_variable
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
-from turns.support import launch as launch
-from turns.support import set_variable
 
 import seqsync
-from _split.short import threshold
-from _split.support import WIDTH, Job, compare, expecting
-from _split.test_large_outputs import assert_lazy, note, with_small_limits
 from seqsync.torch._split.outputs.route import OutputRoute
 
 pytestmark = pytest.mark.slow

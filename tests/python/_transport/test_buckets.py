@@ -8,8 +8,8 @@ from unittest import mock
 import mock_gpu
 import pytest
 import torch
-from _transport.test_gpu import Blocks
-from parity import assert_close
+from support.core.blocks import Blocks
+from support.parity import assert_close
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 

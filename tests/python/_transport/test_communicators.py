@@ -8,10 +8,10 @@ import mock_gpu
 import pytest
 import torch
 import torch.distributed as dist
-from _models import test_separate
-from _transport.test_device import random_layers
-from gpu.support import process_group, with_small_buckets
-from parity import pair
+from support.core.random_layers import random_layers
+from support.gpus import process_group, with_small_buckets
+from support.models import separate_batches
+from support.parity import pair
 from torch import nn
 
 from seqsync.torch import Context, rank
@@ -99,22 +99,22 @@ def test_head_groups_within_a_node(gpus):
 
 def separate_calls(folder):
     process_group("nccl", folder)
-    model, reference = test_separate.separate(lambda: test_separate.Encoder().cuda())
+    model, reference = separate_batches.separate(lambda: separate_batches.Encoder().cuda())
     reference = nn.parallel.DistributedDataParallel(reference)
 
     def step(net):
-        return test_separate.train(lambda x: net(x.cuda()).cpu())
+        return separate_batches.train(lambda x: net(x.cuda()).cpu())
 
     assert list(communicator._backends) == [("cuda", range(4), "exchanges")]  # for the weights
     with mock.patch.object(torch.cuda, "empty_cache") as empty_cache, recorded() as operations:
-        test_separate.compare(model, reference, step)  # the first call stays whole
+        separate_batches.compare(model, reference, step)  # the first call stays whole
     opened = list(communicator._backends)
     assert empty_cache.call_count >= len(opened) == 3
     node = (0, 1) if rank() < 2 else (2, 3)
     assert {tuple(ranks) for kind, ranks, _ in operations if kind == "broadcast"} == {node}
 
-    test_separate.force([range(4), range(2), range(2, 4), range(3, 4)])
-    test_separate.compare(model, reference, step)
+    separate_batches.force([range(4), range(2), range(2, 4), range(3, 4)])
+    separate_batches.compare(model, reference, step)
     assert list(communicator._backends) == opened
 
 

@@ -18,17 +18,19 @@ import pytest
 import torch
 import torch.distributed as dist
 import transformers
-from _core.test_groups import batches, seqctl
-from _core.test_weights import block_swapping
-from _models import test_generation, test_separate
-from _models.test_diffusion import wan
-from _transport.test_device import buckets_in_one_order, random_layers
-from _transport.test_dtypes import checksums_of_every_dtype, every_dtype
 from device_counts import count_rows
-from gpu.support import cuda, loss_of, process_group, warned, with_small_buckets
-from parity import assert_close, assert_same_gradients, gradient, pair
-from test_integrations import SGD, padded, samples
-from tiny_models import LARGE, text, tiny
+from support.core.blocks import Blocks, checkpointed
+from support.core.dtypes import checksums_of_every_dtype, every_dtype
+from support.core.group_batches import batches
+from support.core.random_layers import buckets_in_one_order, random_layers
+from support.core.swapping import block_swapping
+from support.frameworks.trainers import SGD, padded, samples
+from support.gpus import cuda, loss_of, process_group, warned, with_small_buckets
+from support.groups import seqctl
+from support.models import generation, separate_batches
+from support.models.diffusion import wan
+from support.parity import assert_close, assert_same_gradients, gradient, pair
+from support.tiny_models import LARGE, text, tiny
 from torch import nn
 from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
@@ -115,11 +117,6 @@ def side_stream():
     torch.cuda.current_stream().wait_stream(stream)
 
 
-def checkpointed(reentrant):
-    (model := tiny()).gradient_checkpointing_enable({"use_reentrant": reentrant})
-    return model
-
-
 def models():
     packed = text(1, 60) | {"position_ids": torch.cat([*map(torch.arange, (31, 1, 28))])[None]}
     with warned() as texts:
@@ -202,37 +199,6 @@ def sharded(folder):
 @pytest.mark.thorough
 def test_fsdp2_on_the_backend_and_on_nccl(gpus, tmp_path):
     gpus(sharded, tmp_path)
-
-
-class Blocks(nn.Module):
-    """Only the tokens from `first` on pass the experts, so some ranks or groups use none."""
-
-    def __init__(self):
-        super().__init__()
-        self.layers = nn.ModuleList(
-            nn.ModuleDict({"qkv": nn.Linear(8, 24), "expert": nn.Linear(8, 8)}) for _ in range(3)
-        )
-        self.unused = nn.Linear(8, 8).requires_grad_(False)
-        self.cuda()
-
-    def forward(self, x, first, context=None):
-        chosen = torch.arange(len(x), device="cuda")[:, None] >= first
-        if context is None:
-            return self.run(x, chosen, self.attention)
-        with context.step(len(x)) as step:
-            return step.gather(self.run(step.shard(x), step.shard(chosen), step.attention))
-
-    def run(self, x, chosen, attention):
-        for layer in self.layers:
-            x = x + attention(*layer.qkv(x).view(-1, 3, 2, 4).unbind(1)).flatten(1)
-            if chosen.any():
-                x = x + layer.expert(x) * chosen
-        return x
-
-    @staticmethod
-    def attention(*qkv):
-        by_head = [x.transpose(0, 1) for x in qkv]
-        return nn.functional.scaled_dot_product_attention(*by_head).transpose(0, 1)
 
 
 def train_groups(model, reference, split, whole):
@@ -642,36 +608,36 @@ def test_one_rank_reads_logits_alone(gpus):
     gpus(lone_reads)
 
 
-def separate_batches(folder):
+def with_separate_batches(folder):
     process_group("nccl", folder)
 
     def step(net):
-        return test_separate.train(lambda x: net(x.cuda()).cpu())
+        return separate_batches.train(lambda x: net(x.cuda()).cpu())
 
     for has_ddp in (False, True):
-        model, reference = test_separate.separate(lambda: test_separate.Encoder().cuda())
+        model, reference = separate_batches.separate(lambda: separate_batches.Encoder().cuda())
         reference = DistributedDataParallel(reference)
         if has_ddp:
             model = DistributedDataParallel(model, bucket_cap_mb=0.002)
-        test_separate.force([range(2), range(1, 2), range(3)])
+        separate_batches.force([range(2), range(1, 2), range(3)])
         for _ in range(3):
-            test_separate.compare(model, reference, step)
+            separate_batches.compare(model, reference, step)
         assert seqsync.torch.explain(model).split_calls
 
 
 @pytest.mark.thorough
 def test_separate_batches(gpus, tmp_path):
-    gpus(separate_batches, tmp_path, workers=3)
+    gpus(with_separate_batches, tmp_path, workers=3)
 
 
-def generation():
+def generate():
     model, reference = pair(tiny("qwen2", **LARGE).eval().cuda())
-    batch = cuda(test_generation.prompt(2, left=(70,)))
+    batch = cuda(generation.prompt(2, left=(70,)))
     # The second chunk is a prompt that follows a cache.
-    actual, _ = test_generation.compare(model, reference, batch, prefill_chunk_size=130)
-    assert test_generation.share(actual.past_key_values) < 0.6
+    actual, _ = generation.compare(model, reference, batch, prefill_chunk_size=130)
+    assert generation.share(actual.past_key_values) < 0.6
 
 
 @pytest.mark.thorough
 def test_generation_with_a_sharded_cache(gpus):
-    gpus(generation)
+    gpus(generate)

@@ -15,15 +15,14 @@ import mock_gpu
 import pytest
 import torch
 import torch.distributed as dist
-from gpu.support import cuda, process_group, with_small_buckets
-from parity import assert_close, assert_same_gradients
-from test_integrations import assert_same
-from test_integrations import launch as launch
-from tiny_models import text
+from support.frameworks.experts import loaded, lora_run, new_trainer, with_lora
+from support.frameworks.experts import pretrained as pretrained
+from support.frameworks.trainers import assert_same
+from support.gpus import cuda, process_group, with_small_buckets
+from support.parity import assert_close, assert_same_gradients
+from support.split.variable import set_variable
+from support.tiny_models import text
 from torch.nn import functional as F
-from turns.support import set_variable
-from turns.test_experts import loaded, lora_run, new_trainer, with_lora
-from turns.test_experts import pretrained as pretrained
 
 import seqsync.torch
 
@@ -203,8 +202,10 @@ def under_trainer(folder, in_turns):
 
 
 @pytest.mark.thorough
-def test_trainer_keeps_one_order(gpus, launch, pretrained):
-    expected = launch(lambda folder, added: lora_run(folder, pretrained, None, added, False), 2)
+def test_trainer_keeps_one_order(gpus, launch_with_line, pretrained):
+    expected = launch_with_line(
+        lambda folder, added: lora_run(folder, pretrained, None, added, False), 2
+    )
     for workers, in_turns in ((4, False), (2, True)):
         (pretrained / str(workers)).mkdir()
         actual, *_ = gpus(with_small_buckets, under_trainer, pretrained, in_turns, workers=workers)

@@ -5,7 +5,7 @@ import contextlib
 import mock_gpu
 import pytest
 import torch
-from parity import assert_close
+from support.parity import assert_close
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.functional import scaled_dot_product_attention as sdpa
 

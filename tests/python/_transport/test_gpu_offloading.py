@@ -8,11 +8,11 @@ import importlib
 import mock_gpu
 import pytest
 import torch
-from gpu.support import cuda
-from parity import assert_same_gradients
-from tiny_models import text, tiny
+from support.gpus import cuda
+from support.parity import assert_same_gradients
+from support.tiny_models import text, tiny
+from support.versions import needs
 from torch.autograd.graph import save_on_cpu
-from versions import needs
 
 import seqsync.torch
 

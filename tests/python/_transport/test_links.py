@@ -4,21 +4,20 @@ import contextlib
 import ctypes
 import io
 import json
-import os
 import re
 import subprocess
-from pathlib import Path
 from unittest import mock
 
 import pytest
 import torch
-from _core.test_passes import rows, stacks
-from _models.test_diffusion import attention_of_pytorch_2_4, wan  # noqa: F401
-from _models.test_scripts import gloo
 from conftest import DEADLINE_SECONDS, _rank_main, fork
-from launch_support import SEQCTL, network
-from parity import assert_same_gradients, error, gradient, pair
-from tiny_models import compare, text, tiny
+from support.core.stacks import rows, stacks
+from support.groups import gloo, seqctl
+from support.models.diffusion import attention_of_pytorch_2_4 as attention_of_pytorch_2_4
+from support.models.diffusion import wan
+from support.parity import assert_same_gradients, error, gradient, pair
+from support.processes import network
+from support.tiny_models import compare, text, tiny
 from torch import nn
 
 import seqsync.torch
@@ -26,11 +25,6 @@ from seqsync.torch import Context, Mask, Speeds
 from seqsync.torch._transport import hardware
 
 CLONE_NEWNET = 0x40000000
-
-
-def seqctl(*words):
-    command = [SEQCTL, "--admin", Path(os.environ["SEQSYNC_SOCKET"]).with_suffix(".admin"), *words]
-    return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
 def sent_bytes(context, step):

@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 import torch
-from _models.test_scripts import gloo
-from parity import assert_same_gradients
+from support.groups import gloo
+from support.parity import assert_same_gradients
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint

@@ -14,12 +14,12 @@ import diffusers.models.attention_dispatch as dispatch
 import mock_gpu
 import pytest
 import torch
-from _models.test_diffusion import wan
 from _sharded.kernels.libraries import STAND_INS
-from _transport.test_gpu import checkpointed
-from gpu.support import loss_of, warned
-from parity import assert_close, assert_same_gradients, pair
-from tiny_models import packed, text, tiny
+from support.core.blocks import checkpointed
+from support.gpus import loss_of, warned
+from support.models.diffusion import wan
+from support.parity import assert_close, assert_same_gradients, pair
+from support.tiny_models import packed, text, tiny
 from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.functional import scaled_dot_product_attention as sdpa

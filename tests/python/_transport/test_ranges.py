@@ -6,12 +6,12 @@ from unittest import mock
 
 import pytest
 import torch
-from launch_support import until
-from parity import pair
-from tiny_models import compare, text, tiny
+from support.parity import pair
+from support.processes import until
+from support.tiny_models import compare, text, tiny
+from support.versions import has
 from torch.profiler import ProfilerActivity, profile
 from torch.utils import checkpoint
-from versions import has
 
 import seqsync.torch
 from seqsync.torch import Context, Mask

@@ -14,12 +14,11 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from _split.support import Job, assert_same, error, run
-from _split.test_restarts import Service, meet
-from _split.test_sums import compare_sums, summed_share, usual
-from launch_support import DEADLINE, until
-from turns.support import launch as launch
-from turns.support import set_variable
+from support.processes import DEADLINE, until
+from support.split.jobs import Job, assert_same, error, run
+from support.split.restarts import Service, meet
+from support.split.sums import compare_sums, summed_share, usual
+from support.split.variable import set_variable
 
 import seqsync
 from seqsync import _c, _run_job, _session

@@ -7,7 +7,7 @@ import signal
 import socket
 
 import pytest
-from launch_support import SEQCTL, finish, line, until
+from support.processes import SEQCTL, finish, line, until
 
 from seqsync._library import NATIVE
 

@@ -6,7 +6,7 @@ import socket
 from pathlib import Path
 
 import pytest
-from launch_support import SEQCTL, finish, line
+from support.processes import SEQCTL, finish, line
 
 from seqsync._launching.supervisor import node_names
 
@@ -54,8 +54,8 @@ def test_a_killed_rank_draws_no_advice_about_training_calls(place):
     script = f"""
         sys.path.append({str(Path(__file__).parents[1])!r})
         import torch.distributed as dist
-        from _split.support import Job, error
-        from turns.support import set_variable
+        from support.split.jobs import Job, error
+        from support.split.variable import set_variable
         dist.init_process_group("gloo", f"file://{{HERE}}/store", rank=RANK, world_size=2)
         set_variable(2)
         job = Job("DDP", "cpu")

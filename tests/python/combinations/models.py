@@ -3,8 +3,8 @@
 import functools
 
 import torch
-from _models.test_diffusion import wan
-from tiny_models import packed, text, tiny
+from support.models.diffusion import wan
+from support.tiny_models import packed, text, tiny
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint

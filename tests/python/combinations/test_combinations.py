@@ -8,10 +8,8 @@ import dataclasses
 import os
 
 import pytest
-from _split.auto.support import chosen_sizes
-from turns.support import launch as launch
-from turns.support import with_deepspeed as with_deepspeed
-from versions import needs
+from support.split.auto import chosen_sizes
+from support.versions import needs
 
 import seqsync.torch
 from combinations import drawing, training

@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
-from _models.test_separate import BOTH, FIRST, SECOND, force
-from _split.auto.support import nothing_fits_whole
+from support.models.separate_batches import BOTH, FIRST, SECOND, force
+from support.split.auto import nothing_fits_whole
+from support.split.variable import set_variable
 from torch.utils import checkpoint
-from turns.support import set_variable
 
 import seqsync.torch
 from combinations import wrappers

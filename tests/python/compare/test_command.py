@@ -9,53 +9,19 @@ import sys
 from pathlib import Path
 
 import pytest
-from launch_support import until
+from support.processes import until
+
+from compare.commands import COMPARE, report_in
 
 TRAINER = Path(__file__).with_name("trainer.py")
 X_VECTOR = Path(__file__).with_name("x_vector.py")
 MOCK_GPUS = Path(__file__).parents[1] / "mock_gpu/run"
-COMPARE = sys.executable, "-m", "seqsync.compare"
 TORCHRUN = sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"
-
-
-@pytest.fixture
-def start(place):
-    def start_compare(*command, options=(), under=(), split="2"):
-        place.environment |= {"OMP_NUM_THREADS": "1", "DS_ACCELERATOR": "cpu", "TOKEN": "a-secret"}
-        options = ["--steps=3", "--report=report.json", *options]
-        if split:
-            options.insert(0, f"--split={split}")
-        return place.start(*under, *COMPARE, *options, "--", *command)
-
-    return start_compare
-
-
-@pytest.fixture
-def finish(place):
-    """Returns the list of files and the output on one line. No process may be left."""
-
-    def finish_compare(process, status):
-        output, progress = (text.decode() for text in process.communicate(timeout=600))
-        logs = [path.read_text() for path in place.tmp.glob("seqsync-compare-*/*/output.txt")]
-        lists = "".join(x.read_text() for x in place.tmp.glob("seqsync-compare-*/files.txt"))
-        print(progress + output, end="")
-        for folder in re.findall(r"output.txt in (\S+)", progress):
-            shutil.rmtree(folder)
-        assert process.returncode == status, "\n".join([progress, output, *logs])
-        place.wait_for_end("tee")
-        assert place.processes() == []
-        return " ".join(f"{lists} {progress} {output}".split())
-
-    return finish_compare
 
 
 @pytest.fixture
 def compare(start, finish):
     return lambda *options, status: finish(start(sys.executable, TRAINER, *options), status)
-
-
-def report_in(place):
-    return json.loads((place.folder / "report.json").read_text())
 
 
 @pytest.mark.slow

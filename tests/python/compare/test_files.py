@@ -8,28 +8,15 @@ import sys
 from pathlib import Path
 
 import pytest
-from compare.test_command import finish as finish
-from compare.test_command import report_in
-from compare.test_command import start as start
-from launch_support import until
+from support.processes import until
+
+from compare.commands import contents, report_in
+from compare.commands import finish as finish
+from compare.commands import out as out
+from compare.commands import start as start
 
 FRAMEWORKS = Path(__file__).with_name("saving_trainers.py")
 WITHOUT_SECCOMP = sys.executable, Path(__file__).with_name("without_seccomp.py")
-
-
-@pytest.fixture
-def out(place):
-    (place.folder / "out/step 9").mkdir(parents=True)
-    (place.folder / "out/step 9/model.pt").write_bytes(os.urandom(1 << 20))
-    (place.folder / "out/step 9/config.json").write_text("{}")
-    (place.folder / "out/log.txt").write_text("old\n")
-    (place.folder / "out/last.pt").symlink_to("step 9/model.pt")
-    (place.folder / "out/empty").mkdir()
-    return place.folder / "out"
-
-
-def contents(folder):
-    return {x: (x.is_symlink(), x.is_file() and x.read_bytes()) for x in folder.rglob("*")}
 
 
 @pytest.mark.parametrize(

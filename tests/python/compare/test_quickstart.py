@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tiny_models import tiny
+from support.tiny_models import tiny
 from transformers import AutoTokenizer
 
 TOP = Path(__file__).parents[3]

@@ -13,7 +13,6 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.utils.data import DataLoader
-from turns.support import launch as launch
 
 from seqsync.compare.probe import _rounding
 from seqsync.compare.probe._names import TensorNames

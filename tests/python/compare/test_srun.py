@@ -7,11 +7,11 @@ import sys
 import threading
 
 import pytest
-from compare.test_command import finish as finish
-from compare.test_command import start as start
-from compare.test_files import contents
-from compare.test_files import out as out
 
+from compare.commands import contents
+from compare.commands import finish as finish
+from compare.commands import out as out
+from compare.commands import start as start
 from seqsync.compare._guard.srun import why_unguarded
 from seqsync.compare.probe import GUARD_VARIABLE
 

@@ -12,14 +12,12 @@ import mock_gpu
 import pytest
 import torch
 import torch.distributed as dist
-from _split.support import WIDTH, Job, error
-from _split.test_drawn import seeds_from
-from gpu.test_turns_in_call import join
+from support.gpus import join
+from support.seeds import seeds_from
+from support.split.jobs import WIDTH, Job, error
+from support.split.variable import set_variable
 from torch import nn
 from torch.nn import functional as F
-from turns.support import launch as launch
-from turns.support import set_variable
-from turns.support import with_deepspeed as with_deepspeed
 
 from seqsync.compare import measures, records
 from seqsync.compare.probe import _rounding

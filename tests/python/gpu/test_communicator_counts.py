@@ -4,10 +4,10 @@ import mock_gpu
 import pytest
 import torch
 import torch.distributed as dist
-from _split.support import Job, Net, error
-from turns.support import set_variable
+from support.gpus import join
+from support.split.jobs import Job, Net, error
+from support.split.variable import set_variable
 
-from gpu.test_turns_in_call import join
 from seqsync.torch import parallelize
 
 pytestmark = [pytest.mark.slow, pytest.mark.thorough]

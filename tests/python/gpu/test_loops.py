@@ -9,15 +9,15 @@ import os
 import mock_gpu
 import pytest
 import torch
-from parity import assert_close
-from tiny_models import LABELS_PADDING, PACKS, packed, text, tiny
+from support.gpus import fully_shard, process_group
+from support.parity import assert_close
+from support.split.variable import flat_state, set_variable
+from support.tiny_models import LABELS_PADDING, PACKS, packed, text, tiny
+from support.versions import has
 from torch.utils.data import DataLoader
 from transformers import BatchEncoding
-from turns.support import flat_state, set_variable
-from versions import has
 
 import seqsync.torch
-from gpu.support import fully_shard, process_group
 
 pytestmark = [pytest.mark.slow, pytest.mark.oldest, pytest.mark.thorough]
 

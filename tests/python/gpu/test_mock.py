@@ -10,11 +10,10 @@ import mock_gpu
 import pytest
 import torch
 import torch.distributed as dist
-from parity import assert_close, gradient
+from support.gpus import fully_shard, process_group
+from support.parity import assert_close, gradient
+from support.versions import needs
 from torch import nn
-from versions import needs
-
-from gpu.support import fully_shard, process_group
 
 pytestmark = [pytest.mark.slow, pytest.mark.oldest]
 

@@ -6,13 +6,13 @@ import copy
 import mock_gpu
 import pytest
 import torch
-from parity import assert_same_gradients
-from tiny_models import packed, tiny
+from support.gpus import cuda
+from support.parity import assert_same_gradients
+from support.tiny_models import packed, tiny
+from support.versions import needs
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from versions import needs
 
 import seqsync.torch
-from gpu.support import cuda
 
 pytestmark = needs("torch", "2.16", "cuDNN for several sequences")
 

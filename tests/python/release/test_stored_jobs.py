@@ -1,14 +1,18 @@
 """Jobs that a release stored load, are split, and go on with that release's numbers."""
 
-import importlib.metadata
-import io
 import pickle
-import zlib
 
 import pytest
 import torch
-from packaging.version import Version
-from parity import assert_close
+from release_checks import (
+    CONTINUED,
+    assert_continues,
+    assert_split,
+    count_rows,
+    decompressed,
+    numbers,
+    skip_with_older_libraries,
+)
 from release_jobs import (
     FOLDER,
     STEPS,
@@ -20,6 +24,7 @@ from release_jobs import (
     train,
     train_elastic,
 )
+from support.parity import assert_close
 
 import seqsync.torch
 
@@ -42,48 +47,12 @@ JOBS = [
     *(("dedd0721", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
 ]
 FOR_EVERY_COMMIT = ("a3e76d3", "llama"), ("a3e76d3", "explicit"), ("dedd0721", "checkpointed")
-# For each release, the file that says how its jobs went on.
-CONTINUED = {
-    "a3e76d3": "continued.pt",
-    "5f1cce2": "5f1cce2.pt",
-    "022cc5ab": "022cc5ab.pt",
-    "a165be47": "a165be47.pt",
-    "07dc2b9a": "07dc2b9a.pt",
-    "dedd0721": "dedd0721.pt",
-}
-
-
-def numbers(name):
-    return torch.load(FOLDER / name, weights_only=True)
 
 
 def unpickled(release, name):
     if release == "a3e76d3":
         return torch.load(FOLDER / f"{name}.pt", weights_only=False)
     return decompressed(numbers(CONTINUED[release])[name]["pickle"])
-
-
-def decompressed(tensor):
-    compressed = bytes(tensor.tolist())
-    return torch.load(io.BytesIO(zlib.decompress(compressed)), weights_only=False)
-
-
-def count_rows(module):
-    """A list that gets the number of this rank's tokens in each call."""
-    rows = []
-    module.register_forward_hook(
-        lambda _, args, out: rows.append(seqsync.torch.local_part(out).shape[:-1].numel())
-    )
-    return rows
-
-
-def assert_continues(model, losses, expected):
-    assert_close(torch.tensor(losses), torch.tensor(expected["losses"]))
-    assert_close(parameters(model), expected["parameters"])
-
-
-def assert_split(rows):
-    assert sum(rows) == TOKENS and min(rows) >= TOKENS // 4, rows
 
 
 def go_on(release, name):
@@ -115,12 +84,6 @@ def go_on(release, name):
     job = pickle.loads(pickle.dumps(unpickled(release, name)))  # this version can store it again
     assert_continues(job["model"], train(job, batches), expected)
     return own
-
-
-def skip_with_older_libraries(release):
-    for library, version in numbers(CONTINUED[release])["versions"].items():
-        if Version(importlib.metadata.version(library)) < Version(version):
-            pytest.skip(f"the pickles hold objects of {library} {version}; this one is older")
 
 
 def load_all():

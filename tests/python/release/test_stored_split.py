@@ -5,9 +5,7 @@ import pickle
 import pytest
 import torch
 import torch.distributed as dist
-from parity import assert_close
-from release_jobs import TOKENS, train
-from test_stored_jobs import (
+from release_checks import (
     assert_continues,
     assert_split,
     count_rows,
@@ -15,9 +13,10 @@ from test_stored_jobs import (
     numbers,
     skip_with_older_libraries,
 )
+from release_jobs import TOKENS, train
+from support.parity import assert_close
+from support.split.variable import set_variable
 from torch.nn.parallel import DistributedDataParallel
-from turns.support import launch as launch
-from turns.support import set_variable
 
 import seqsync
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT
 
 import pytest
-from launch_support import DEADLINE, line, network, until
+from support.processes import DEADLINE, line, network, until
 
 import seqsync
 from seqsync._library import NATIVE

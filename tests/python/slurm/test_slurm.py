@@ -11,7 +11,7 @@ import time
 
 import pytest
 import torch
-from launch_support import until
+from support.processes import until
 
 from slurm.cluster import HERE, NODES, TMPDIR, running_cluster
 

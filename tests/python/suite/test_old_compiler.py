@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from launch_support import finish
+from support.processes import finish
 
 TOP = Path(__file__).parents[3]
 

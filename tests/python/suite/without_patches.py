@@ -88,7 +88,7 @@ class Trials:
     def _shorten_deadlines(self, config):
         conftest = config.pluginmanager.get_plugin(str(TESTS / "conftest.py"))
         conftest.DEADLINE_SECONDS = self._options.seconds
-        sys.modules["launch_support"].DEADLINE = self._options.seconds
+        sys.modules["support.processes"].DEADLINE = self._options.seconds
         sys.modules["suite.server"].ANSWER_SECONDS = 2 * self._options.seconds  # with its start
 
     def _try(self, session, patch):

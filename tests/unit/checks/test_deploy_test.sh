@@ -70,9 +70,7 @@ mkdir -p "$tmp"/top/{deploy,broken,build/{release,asan},.cache/test-venv/bin}
 cd "$tmp/top"
 cp "$top/deploy/test" deploy
 ln -s /bin/true deploy/install-deps
-printf '%s\n' '0 1 x.py::test_c' '1 1 one' '2 1 one_more' '6 1 x.py::test_d' '7 1 x.py::test_e' >shares
 unset SEQSYNC_TEST_THOROUGH
-export SEQSYNC_TEST_SHARE=0
 cat >probe <<END
 #!/bin/sh
 echo "\$1\${SEQSYNC_TEST_THOROUGH:+-full}" >>$PWD/ran
@@ -83,12 +81,15 @@ for preset in release asan; do
         echo "add_test($name $PWD/probe $preset-$name)"
     done >"build/$preset/CTestTestfile.cmake"
 done
+echo 'set_tests_properties(one PROPERTIES LABELS full-size)' >>build/release/CTestTestfile.cmake
+echo 'set_tests_properties(one_more PROPERTIES LABELS slow)' >>build/asan/CTestTestfile.cmake
 cat >.cache/test-venv/bin/pytest <<'END'
 #!/bin/bash
 arguments=$(printf '%s\n' "$@")
 list=$(sed -n 's/^cache_dir=//p' <<<"$arguments")/v/cache/lastfailed
 names=(test_a test_b)
-! grep -qx thorough <<<"$arguments" || names=(test_costly)
+! grep -qx 'thorough and not prerelease' <<<"$arguments" || names=(test_costly)
+! grep -qx prerelease <<<"$arguments" || names=(test_prerelease)
 ! grep -qx -e --last-failed <<<"$arguments" || mapfile -t names < <(jq -r 'keys[]' "$list" | cut -d: -f3)
 status=0 failed=()
 for name in "${names[@]}"; do
@@ -112,15 +113,14 @@ expect_run() {
         # shellcheck source=/dev/null
         . deploy/test
         build_now() { SEQSYNC_TEST_THOROUGH='' ./probe "build-$1"; }
-        list_shares() { cat shares; }
-        changed_files() { echo "${CHANGED-README.md}"; }
         venv_make() { :; }
         kernel_libraries() { :; }
         wheel_make() { :; }
         wheel_install() { :; }
         part_docs() { check "a check" ./probe check; }
         part_service() { check_each each ./probe first second; }
-        for name in part_{style,lint,compilers,oldest,older,cpu,tsan,valgrind,fuzz,package,debian13} python_lint; do
+        for name in part_{style,lint,compilers,oldest{,-prerelease},older,cpu,tsan,valgrind,fuzz,package,debian13} \
+            python_lint; do
             eval "$name() { check $name ./probe ${name#part_}; }"
         done
         cpu_prepare() { :; }
@@ -149,38 +149,21 @@ expect_run 'asan-one check' 'docs release asan' 1 \
     'asan-one asan-one_more build-asan build-release check release-one release-one_more'
 expect_run '' failed 0 'asan-one build-asan check'
 
-# Each share has one of the costly parts. Those that run in the background can be repeated too.
-expect_run 'lint python_lint' all 1 "asan-one asan-one_more build-asan build-release check \
-compilers cpu first lint older oldest python_lint release-one release-one_more second style test_a test_b test_costly"
-grep -q '^skipped: tsan: share 0 does not have this part' out
-expect_run '' failed 0 'lint python_lint'
-SEQSYNC_TEST_SHARE='1 6 7' expect_run package all 1 "build-fuzz build-release build-tsan check compilers cpu debian13 \
-first fuzz lint older oldest package python_lint release-one-full release-one_more second style test_a test_b \
-test_costly tsan valgrind"
-expect_run '' failed 0 package
+# CI's set. The checks that run in the background can be repeated too.
+expect_run 'lint python_lint test_costly asan-one' all 1 "asan-one build-asan-quick build-release check first lint \
+older oldest python_lint release-one release-one_more second style test_a test_b test_costly"
+expect_run '' failed 0 'asan-one build-asan-quick build-release lint python_lint test_costly'
 
-# A change of C adds ASan to any share.
-CHANGED=daemon/main.c SEQSYNC_TEST_SHARE=6 expect_run test_costly all 1 "asan-one asan-one_more build-asan \
-build-release check compilers cpu first lint older oldest package python_lint release-one release-one_more second \
-style test_a test_b test_costly"
-expect_run '' failed 0 'build-release test_costly'
+# The set of a release has all of those, and repeats a test at the size at which it failed.
+expect_run 'package test_prerelease' prerelease 1 "asan-one asan-one_more build-asan build-fuzz build-release \
+build-tsan check compilers cpu debian13 first fuzz lint older oldest oldest-prerelease package python_lint \
+release-one release-one-full release-one_more second style test_a test_b test_costly test_prerelease tsan valgrind"
+expect_run '' failed 0 'build-release package test_prerelease'
+expect_run release-one full-size 1 'build-release release-one-full'
+expect_run '' failed 0 'build-release release-one-full'
 
 expect_run test_a quick 1 'build-release check release-one release-one_more style test_a test_b'
 expect_run '' failed 0 'build-release test_a'
-
-# The C tests of the chosen shares run at full size, and are repeated at that size.
-SEQSYNC_TEST_SHARE=1 expect_run release-one release 1 'build-release release-one-full release-one_more'
-expect_run '' failed 0 'build-release release-one-full'
-SEQSYNC_TEST_SHARE=2 expect_run '' shares 0 'build-release release-one_more-full test_costly'
-SEQSYNC_TEST_SHARE='1 2' expect_run '' shares 0 'build-release release-one-full release-one_more-full test_costly'
-SEQSYNC_TEST_THOROUGH=1 expect_run '' shares 0 \
-    'build-release release-one-full release-one_more-full test_costly-full'
-SEQSYNC_TEST_SHARE=3 expect_run '' shares 64 ''
-(
-    unset SEQSYNC_TEST_SHARE
-    git() { echo 000000c1; } # 12, which leaves 2
-    expect_run '' release 0 'build-release release-one release-one_more-full'
-)
 
 # A failed build keeps all tests of its part pending.
 expect_run build-asan 'docs asan' 1 'build-asan check'

@@ -2,7 +2,7 @@
 
 `check` runs at the first use of each. A missing name is an error, and a newer version gets one
 warning. `torch/_internals/private_names.py` is the table for PyTorch.
-tests/python/test_framework_names.py compares this one with the installed frameworks.
+tests/python/frameworks/test_framework_names.py compares this one with the installed frameworks.
 """
 
 from __future__ import annotations

@@ -332,8 +332,8 @@ def test_diffusers_with_kernels_from_the_hub(libraries):
 
 
 def transformers_models():
-    from parity import pair
-    from tiny_models import compare, packed, text, tiny
+    from support.parity import pair
+    from support.tiny_models import compare, packed, text, tiny
     from transformers import modeling_flash_attention_utils
     from transformers.integrations import hub_kernels
 
@@ -372,8 +372,8 @@ def test_transformers_models_with_each_version(libraries):
 
 
 def packed_batch_on_each_rank():
-    from parity import assert_close, pair
-    from tiny_models import packed, tiny
+    from support.parity import assert_close, pair
+    from support.tiny_models import packed, tiny
 
     model = tiny()
     model.config._attn_implementation_internal = "flash_attention_3"
@@ -390,10 +390,10 @@ def test_joined_batches_keep_their_documents_apart(libraries):
 
 
 def kept_by_checkpoints():
-    from _core.test_kept import forward_kernels
     from attention_formula import QUERIES
-    from parity import assert_same_gradients, pair
-    from tiny_models import packed, tiny
+    from support.core.kept import forward_kernels
+    from support.parity import assert_same_gradients, pair
+    from support.tiny_models import packed, tiny
     from transformers import modeling_flash_attention_utils
 
     modeling_flash_attention_utils.lazy_import_flash_attention("flash_attention_4")

@@ -2,9 +2,8 @@
 
 import pytest
 import torch
-from versions import needs
-
-from _sharded.test_compiled_nodes import assert_gathers, assert_split
+from support.sharded.compiled import assert_gathers, assert_split
+from support.versions import needs
 
 pytestmark = [pytest.mark.thorough, needs("torch", "2.12", "capturing sharded tensors")]
 

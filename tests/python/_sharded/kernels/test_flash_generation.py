@@ -6,9 +6,9 @@ pytestmark = pytest.mark.thorough
 
 
 def conversations():
-    from _models.test_generation import converse, prompt
-    from parity import pair
-    from tiny_models import LARGE, tiny
+    from support.models.generation import converse, prompt
+    from support.parity import pair
+    from support.tiny_models import LARGE, tiny
     from transformers import modeling_flash_attention_utils
 
     for name, kind in ("flash_attention_3", "gemma2"), ("flash_attention_4", "gpt_oss"):

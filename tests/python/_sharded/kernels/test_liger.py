@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 import torch
-from parity import assert_close, assert_same_gradients, pair
+from support.parity import assert_close, assert_same_gradients, pair
 
 import seqsync.torch
 from seqsync.torch._samples.sample import Sample
@@ -18,7 +18,7 @@ def patched_llama(kind):
     """Returns the number of rows for which this rank has computed the head."""
     from liger_kernel.ops import fused_linear_cross_entropy as fused
     from liger_kernel.transformers import apply_liger_kernel_to_llama
-    from tiny_models import packed, text, tiny
+    from support.tiny_models import packed, text, tiny
 
     model, reference = pair(with_noise(tiny(num_hidden_layers=1)))
     apply_liger_kernel_to_llama(model=model)  # as Trainer does, after `parallelize`

@@ -1,6 +1,5 @@
 """Layers of torchao and bitsandbytes that quantize activations, against one process."""
 
-import dataclasses
 import functools
 import importlib
 import warnings
@@ -9,10 +8,11 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from parity import assert_close, assert_same_gradients
+from support.parity import assert_close, assert_same_gradients
+from support.sharded.low_precision import IMPORTS, LAYERS, Lora
+from support.versions import needs
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from versions import needs
 
 import seqsync.torch
 from seqsync.torch import rank, world_size
@@ -26,7 +26,6 @@ from seqsync.torch._sharded.tensor import redistribute
 
 pytestmark = [pytest.mark.thorough, pytest.mark.slow]
 
-IMPORTS = "torchao.float8", "torchao.quantization.qat", "bitsandbytes"
 WIDTH = 32
 TOKENS = 24
 UNEVEN = [0] * 3 + [1] * 14 + [2] * 6 + [0]  # the rank of each token
@@ -34,74 +33,11 @@ WITH_EMPTY_SHARD = [0] * 5 + [2] * 19
 ON_TWO_RANKS = [0] * 5 + [1] * 19
 
 
-def float8(recipe, model, **changes):
-    from torchao.float8 import Float8LinearConfig, convert_to_float8_training
-
-    config = Float8LinearConfig.from_recipe_name(recipe)
-    config = dataclasses.replace(config, **{"emulate": True} | changes)
-    return convert_to_float8_training(model, config=config)
-
-
-def qat(name, model):
-    from torchao import quantization as q
-    from torchao.quantization.qat import QATConfig
-
-    float8_config = q.Float8DynamicActivationFloat8WeightConfig
-    bases = {
-        "int8": q.Int8DynamicActivationIntxWeightConfig(torch.int4, q.PerGroup(16)),
-        "int4 weights": q.Int4WeightOnlyConfig(group_size=16),
-        "float8 per token": float8_config(granularity=q.PerRow()),
-        "float8 per tensor": float8_config(granularity=q.PerTensor()),
-    }
-    q.quantize_(model, QATConfig(bases[name], step="prepare"))
-    return model
-
-
-class Lora(nn.Module):
-    def __init__(self, layer, threshold):
-        import bitsandbytes
-
-        super().__init__()
-        sizes = layer.in_features, layer.out_features
-        base = bitsandbytes.nn.Linear8bitLt(
-            *sizes, bias=layer.bias is not None, has_fp16_weights=False, threshold=threshold
-        )
-        base.load_state_dict(layer.state_dict())
-        self.base = base.requires_grad_(False).to("cpu")
-        self.adapter = nn.Sequential(nn.Linear(sizes[0], 4), nn.Linear(4, sizes[1]))
-
-    def forward(self, x):
-        return self.base(x) + self.adapter(x)
-
-
-def int8(threshold, training, model):
-    """Outside training, CPUs run the function that GPUs always run."""
-    return nn.Sequential(*(Lora(layer, threshold).train(training) for layer in model))
-
-
-class ThroughFloat8(nn.Module):
-    def forward(self, x):
-        return x.tanh().to(torch.float8_e5m2).float()
-
-
 class WeightThroughFloat8(nn.Linear):
     def forward(self, x):
         return nn.functional.linear(x, self.weight.to(torch.float8_e5m2).float())
 
 
-LAYERS = {
-    "tensorwise": functools.partial(float8, "tensorwise"),
-    "rowwise": functools.partial(float8, "rowwise"),
-    "rowwise_with_gw_hp": functools.partial(float8, "rowwise_with_gw_hp"),
-    "QAT, int8": functools.partial(qat, "int8"),
-    "QAT, int4 weights": functools.partial(qat, "int4 weights"),
-    "QAT, float8 per token": functools.partial(qat, "float8 per token"),
-    "QAT, float8 per tensor": functools.partial(qat, "float8 per tensor"),
-    "int8 with outliers": functools.partial(int8, 6.0, False),
-    "int8 without outliers": functools.partial(int8, 0.0, False),
-    "int8, dequantized": functools.partial(int8, 6.0, True),
-    "casts": lambda model: model.insert(0, ThroughFloat8()),
-}
 WITH_MAXIMA = "tensorwise", "rowwise", "QAT, float8 per tensor", "int8 with outliers"
 
 COMPILED = (

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from parity import assert_close
+from support.parity import assert_close
 from torch import nn
 
 import seqsync.torch

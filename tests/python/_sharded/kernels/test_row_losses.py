@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 import torch
 from suite.server import Server
-from versions import needs
+from support.versions import needs
 
 from _sharded.kernels.libraries import STAND_INS, fork_ranks
 
@@ -30,7 +30,7 @@ def interpreter():
 
 
 def in_group(function, folder):
-    from _models.test_scripts import gloo
+    from support.groups import gloo
 
     os.environ.update(LOCAL_RANK=os.environ["RANK"], LOCAL_WORLD_SIZE="2", DS_ACCELERATOR="cpu")
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
@@ -41,7 +41,7 @@ def in_group(function, folder):
 @pytest.fixture(scope="module")
 def interpreted():
     """Unlike in `libraries`, transformers sees no stand-ins here."""
-    imports = ["turns.test_trl", "trl.trainer.sft_trainer"]
+    imports = ["support.frameworks.trl_runs", "trl.trainer.sft_trainer"]
     with contextlib.closing(Server(interpreter)) as server:
         yield functools.partial(server.call, fork_ranks, in_group, imports=imports, workers=2)
 
@@ -62,7 +62,7 @@ def of_flash_attention(loss, logits, labels):
 
 def training(loss_of, job):
     """The loss is outside the call, and then inside."""
-    from _split.support import WIDTH, Net
+    from support.split.jobs import WIDTH, Net
 
     from seqsync.torch._split.outputs.logits.tensor import is_deferred
 
@@ -87,7 +87,7 @@ def training(loss_of, job):
 
 
 def losses_on_logits(_):
-    from _split.support import compare
+    from support.split.jobs import compare
 
     name = "flash_attn.ops.triton.cross_entropy"
     module = runpy.run_path(f"{STAND_INS}/{name.replace('.', '/')}.py", run_name=name)
@@ -105,7 +105,7 @@ def test_a_loss_on_logits_leaves_them_uncomputed(interpreted, tmp_path):
 
 def sft(folder):
     """The plain run takes TRL's route for CPUs, so the comparison also checks the kernels."""
-    from turns.test_trl import case
+    from support.frameworks.trl_runs import case
 
     def use_triton(device):
         return "SEQSYNC_SPLIT" in os.environ
@@ -119,7 +119,7 @@ def sft(folder):
 
 
 def fused_head(folder):
-    from turns.test_trainer import compare
+    from support.split.trainer_runs import compare
 
     lines = compare(sft, folder)
     assert interpreter().programs

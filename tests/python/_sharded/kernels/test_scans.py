@@ -4,8 +4,8 @@ from functools import partial
 
 import pytest
 import torch
-from parity import pair
-from versions import needs
+from support.parity import pair
+from support.versions import needs
 
 import seqsync.torch
 from seqsync.torch._samples import scans
@@ -177,7 +177,7 @@ def functions_behind(x):
 
 def train(kind, layout):
     import transformers
-    from tiny_models import TINY, compare, packed, text
+    from support.tiny_models import TINY, compare, packed, text
 
     options, kernels = MODELS[kind]
     model_class = getattr(transformers, kind)  # fla puts its own Mamba into the Auto classes

@@ -12,11 +12,11 @@ from unittest import mock
 
 import pytest
 import torch
+from support.sharded.compiled import assert_split
+from support.versions import needs
 from torch.utils.checkpoint import checkpoint
-from versions import needs
 
 from _sharded.kernels.libraries import STAND_INS
-from _sharded.test_compiled_nodes import assert_split
 from seqsync.torch._samples import all_samples
 from seqsync.torch._samples.comparison import SampleComparison
 from seqsync.torch._samples.sample import Sample

@@ -7,20 +7,26 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from gpu.support import fully_shard
-from gpu.test_turns_in_call import compare_on_gpus, join
-from turns.support import launch as launch
-from turns.support import set_variable
-from turns.support import with_deepspeed as with_deepspeed
-from versions import needs
+from support.gpus import fully_shard, join
+from support.split import loops, short
+from support.split.auto import chosen_sizes
+from support.split.jobs import (
+    PROBES,
+    WIDTH,
+    Job,
+    Net,
+    cases,
+    compare,
+    compare_on_gpus,
+    error,
+    expecting,
+)
+from support.split.offered_calls import frozen, splitting, validate
+from support.split.variable import set_variable
+from support.versions import needs
 
 import seqsync
 import seqsync.torch
-from _split import loops, short
-from _split.auto.support import chosen_sizes
-from _split.support import PROBES, WIDTH, Job, Net, compare, error, expecting
-from _split.test_loops import cases
-from _split.test_offers import frozen, splitting, validate
 from seqsync import _run_job
 from seqsync.torch._internals import compat
 from seqsync.torch._split.calls import fitting

@@ -10,9 +10,9 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
+from support.split.variable import set_variable
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from turns.support import set_variable
 
 from seqsync.torch._internals import compat
 from seqsync.torch._split.model.watched import MARK

@@ -9,21 +9,19 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from _models.test_call_plans import seqctl
-from gpu.test_turns_in_call import join
-from launch_support import until
-from turns.support import launch as launch
-from turns.support import set_variable
-from versions import needs
+from support.gpus import join
+from support.groups import seqctl
+from support.processes import until
+from support.split import loops, short, states, weights
+from support.split.auto import chosen_sizes, compare_on_pairs, nothing_fits_whole
+from support.split.jobs import Job, Net, cases, error, expecting
+from support.split.loops import relay_and_replay
+from support.split.out_of_memory import retry_with_half, skip_on_all_ranks
+from support.split.restarts import HABITS, Service, crashing, with_random_restarts
+from support.split.variable import set_variable
+from support.versions import needs
 
 import seqsync.torch
-from _split import loops, short, states, weights
-from _split.auto.support import chosen_sizes, compare_on_pairs, nothing_fits_whole
-from _split.support import Job, Net, error, expecting
-from _split.test_gpus import relay_and_replay
-from _split.test_loops import cases
-from _split.test_out_of_memory import retry_with_half, skip_on_all_ranks
-from _split.test_restarts import HABITS, Service, crashing, with_random_restarts
 from seqsync._session import Session
 from seqsync.torch._models.adapter import Adapter
 

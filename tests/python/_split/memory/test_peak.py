@@ -6,16 +6,15 @@ import mock_gpu
 import pytest
 import torch
 import torch.nn.functional as F
-from _models.test_explain import counts_activations
-from gpu.support import fully_shard, warned
-from gpu.test_turns_in_call import WITHOUT_VALUES, join
+from support.counted_activations import counts_activations
+from support.gpus import WITHOUT_VALUES, fully_shard, join, warned
+from support.split.jobs import Net
+from support.split.variable import set_variable
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
-from turns.support import set_variable
 
 import seqsync.torch
-from _split.support import Net
 
 pytestmark = [pytest.mark.slow, pytest.mark.thorough, counts_activations]
 

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from launch_support import DEADLINE
+from support.processes import DEADLINE
 
 pytestmark = [pytest.mark.slow, pytest.mark.thorough]
 

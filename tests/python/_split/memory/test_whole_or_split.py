@@ -3,15 +3,23 @@
 import pytest
 import torch
 import torch.nn.functional as F
-from _models.test_explain import counts_activations
-from gpu.support import warned
-from gpu.test_turns_in_call import WITHOUT_VALUES, compare_on_gpus, join
-from turns.support import launch as launch
-from turns.support import set_variable
-from turns.support import with_deepspeed as with_deepspeed
+from support.counted_activations import counts_activations
+from support.gpus import WITHOUT_VALUES, join, warned
+from support.split.jobs import (
+    PROBES,
+    WIDTH,
+    Block,
+    Job,
+    Net,
+    compare,
+    compare_on_gpus,
+    count,
+    error,
+    expecting,
+)
+from support.split.variable import set_variable
+from support.versions import needs_fsdp
 
-from _split.support import PROBES, WIDTH, Block, Job, Net, compare, count, error, expecting
-from _split.test_loops import needs_fsdp
 from seqsync.torch import local_part
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ from unittest import mock
 import mock_gpu
 import pytest
 import torch
-from versions import needs
+from support.versions import needs
 
 from gpu.random_batches import drawing, training
 from seqsync.torch._kernels import fused

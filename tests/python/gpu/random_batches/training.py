@@ -9,13 +9,13 @@ from unittest import mock
 import mock_gpu
 import torch
 from mock_gpu import attention
+from support.gpus import process_group
+from support.split.variable import set_variable
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.parallel import DistributedDataParallel
-from turns.support import set_variable
 
 import seqsync.torch
 from gpu.random_batches import drawing, models
-from gpu.support import process_group
 from seqsync.torch._core.gpu import cudnn_plans
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._transport import memory

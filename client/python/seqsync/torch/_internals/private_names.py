@@ -7,7 +7,7 @@ Any release of PyTorch may drop such a name. If it lacks one of
 - another feature, each use of the feature raises `UnsupportedError`.
 
 Only the files of this folder and `_patches.py` use the names.
-tests/python/test_private_names.py compares this table with their source and with PyTorch.
+tests/python/package/test_private_names.py compares this table with their source and with PyTorch.
 """
 
 from __future__ import annotations

@@ -1,0 +1,254 @@
+"""An unchanged accelerate script has the same run with SEQSYNC_SPLIT as without it."""
+
+import contextlib
+import io
+import os
+import random
+import warnings
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from support.frameworks.accelerators import Setup, new_accelerator
+from support.split.variable import Denoiser, denoising_loss, flat_state, set_variable
+from support.versions import needs
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+import seqsync.torch
+
+pytestmark = pytest.mark.slow
+
+LOADERS = "shuffled", "buckets", "own sampler", "iterable", "dispatching"
+WRAPPERS = "DDP", "DDP with batch norm", "FSDP2", "LoRA by hand"
+
+
+class Stream(IterableDataset):
+    def __init__(self, clips):
+        self.clips = clips
+
+    def __iter__(self):
+        return iter(self.clips)
+
+
+class Augmented(list):
+    def __getitem__(self, index):
+        return super().__getitem__(index) * random.uniform(0.5, 1) + np.random.rand()
+
+
+def new_loader(setup):
+    is_mixed = setup.loader != "dispatching"  # which concatenates the ranks' batches
+    clips = [torch.randn(17 + 9 * (i % 4) * is_mixed, 4) for i in range(setup.samples)]
+    if setup.loader == "shuffled":
+        return DataLoader(Augmented(clips), shuffle=True)
+    if setup.loader == "buckets":
+        buckets = [[i, i % 4][: 1 + i % 2] for i in range(setup.samples)]
+        return DataLoader(clips, batch_sampler=buckets + buckets[: -len(buckets) % 12])
+    if setup.loader == "own sampler":
+        return DataLoader(clips, sampler=DistributedSampler(clips))
+    return DataLoader(Stream(clips))
+
+
+class Lora(nn.Module):
+    """As in kohya's trainers, it has no `forward`."""
+
+    def __init__(self, layer):
+        super().__init__()
+        self.low_rank = nn.Sequential(nn.Linear(32, 2, bias=False), nn.Linear(2, 16, bias=False))
+        layer.forward = lambda x, frozen=layer.forward: frozen(x) + self.low_rank(x)
+
+
+def prepare(accelerator, setup):
+    """Returns the model to call, the module with the trained weights, and the optimizer."""
+    model = Denoiser(has_batch_norm=setup.wrapper == "DDP with batch norm")
+    for block in model.blocks if setup.checkpoints else ():
+        block.forward = lambda x, run=block.forward: checkpoint(run, x, use_reentrant=False)
+    trained = model
+    if setup.wrapper == "LoRA by hand":
+        trained = Lora(model.requires_grad_(False).blocks[0].linear2)
+    optimizer = torch.optim.SGD([p for p in trained.parameters() if p.requires_grad], 0.1, 0.5)
+    if trained is not model:  # on CPUs, `prepare` would put even a frozen model into DDP
+        model = accelerator.prepare_model(model, evaluation_mode=True)
+        _, optimizer = accelerator.prepare(trained, optimizer)
+    else:
+        model, optimizer = accelerator.prepare(model, optimizer)
+    return torch.compile(model, backend="eager") if setup.compiles else model, trained, optimizer
+
+
+def weights_of(trained, setup):
+    if setup.wrapper != "ZeRO-3":
+        return flat_state(trained)
+    import deepspeed
+
+    return torch.cat(
+        [deepspeed.utils.safe_get_full_fp32_param(p).flatten() for p in trained.parameters()]
+    )
+
+
+def validate(accelerator, model, loader, setup):
+    """All ranks validate on their own samples, and then rank 0 samples alone."""
+    model.eval()
+    losses = []
+    for clip in loader:
+        with torch.no_grad():
+            losses += accelerator.gather_for_metrics(denoising_loss(model, clip)[None]).tolist()
+    if accelerator.is_main_process and setup.wrapper not in ("FSDP2", "ZeRO-3"):
+        with torch.no_grad():
+            losses.append(accelerator.unwrap_model(model)(torch.randn(1, 50, 4)).sum().item())
+    model.train()
+    return losses
+
+
+def train(setup, folder=None, resumes=False):
+    """Returns what must not depend on the variable. With `folder`, it saves or resumes once."""
+    from accelerate.utils import set_seed
+
+    accelerator = new_accelerator(setup)
+    set_seed(0)
+    model, trained, optimizer = prepare(accelerator, setup)
+    start = weights_of(trained, setup)
+    inner = optimizer.optimizer if "ZeRO" not in setup.wrapper else optimizer.optimizer.optimizer
+    scheduler = accelerator.prepare_scheduler(torch.optim.lr_scheduler.LinearLR(inner, 1, 0.2, 40))
+    loader = new_loader(setup)
+    if setup.loader != "own sampler":
+        loader = accelerator.prepare(loader)
+    validation = DataLoader(torch.randn(5, 24, 4))
+    set_seed(1, device_specific=True)
+    if resumes:
+        accelerator.load_state(folder)
+
+    log = []
+    for epoch in range(int(resumes), 2):
+        for clip in loader:
+            with accelerator.accumulate(model):
+                loss = denoising_loss(model, clip)
+                accelerator.backward(loss)
+                if accelerator.sync_gradients:
+                    for p in trained.parameters() if setup.wrapper == "LoRA by hand" else ():
+                        p.grad = accelerator.reduce(p.grad, "mean")
+                    accelerator.clip_grad_norm_(trained.parameters(), 1.0)
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+            log += [loss.item(), torch.rand(()).item()]
+            if accelerator.sync_gradients:
+                log += [scheduler.get_last_lr()[0], accelerator.step]
+                if accelerator.is_main_process:  # as F5-TTS samples from its latest batch
+                    log.append((clip + torch.rand_like(clip)).mean().item())
+        log += validate(accelerator, model, accelerator.prepare(validation), setup)
+        if folder and epoch == 0:
+            accelerator.save_state(folder)
+            accelerator.wait_for_everyone()
+    log += [torch.rand(()).item(), random.random(), np.random.rand()]
+    return weights_of(trained, setup) - start, log, model
+
+
+def assert_same_run(actual, expected, setup):
+    (change, log, model), (expected_change, expected_log, _) = actual, expected
+    assert expected_change.abs().max() > 1e-3, setup
+    tolerance = 1e-5 if setup.precision == "no" else 0.03 * expected_change.abs().max()
+    assert (change - expected_change).abs().max() <= tolerance, setup
+    assert log == pytest.approx(expected_log, rel=1e-4 if setup.precision == "no" else 0.1), setup
+    assert seqsync.torch.explain(model).split_calls > 0, setup
+
+
+def _compare(size, setups):
+    expected = [train(setup) for setup in setups]
+    lines = set_variable(size)
+    warnings.simplefilter("error", seqsync.SeqsyncWarning)
+    for setup, plain in zip(setups, expected, strict=True):
+        assert_same_run(train(setup), plain, setup)
+    assert len(lines) == len(set(lines)) and bool(lines) == (dist.get_rank() == 0)
+    return lines
+
+
+def drawn_setups(seed, count, wrappers):
+    draw = random.Random(seed)
+    loaders = draw.sample(LOADERS, len(LOADERS))
+    wrappers = draw.sample(wrappers, len(wrappers))
+    return [
+        Setup(
+            loaders[i % len(loaders)],
+            wrappers[i % len(wrappers)],
+            accumulation=draw.randint(1, 3),
+            samples=draw.randint(7, 13),
+            checkpoints=draw.random() < 0.3,
+        )
+        for i in range(count)
+    ]
+
+
+@needs("torch", "2.6", "torch.distributed.fsdp.fully_shard")
+@pytest.mark.parametrize(
+    "workers, size",
+    [
+        (2, 2),
+        pytest.param(3, 3, marks=pytest.mark.thorough),
+        pytest.param(4, 2, marks=pytest.mark.thorough),
+        (4, 4),
+    ],
+)
+def test_drawn_scripts(launch, workers, size):
+    setups = drawn_setups(10 * workers + size, 5 if workers == 2 else 3, WRAPPERS)
+    line, *_ = launch(_compare, size, setups, workers=workers)[0]
+    assert f"Denoiser over groups of {size} ranks; " in line
+
+
+@pytest.mark.thorough
+@pytest.mark.xdist_group("frameworks")
+def test_zero(launch, with_deepspeed):
+    launch(_compare, 2, drawn_setups(0, 4, ("ZeRO-1", "ZeRO-2", "ZeRO-3")))
+
+
+def test_mixed_precision(launch):
+    launch(_compare, 2, [Setup(precision="bf16", accumulation=2, samples=6)])
+
+
+@pytest.mark.thorough
+@needs("torch", "2.12", "compiling a split model")
+def test_compiled_model(launch):
+    launch(_compare, 2, [Setup("dispatching", compiles=True, samples=4)])
+
+
+def _resume(folder):
+    setup = Setup("own sampler", accumulation=2, samples=8)  # an epoch ends with a step
+    expected, *_ = train(setup, folder / "plain")
+    set_variable(2)
+    assert seqsync.torch.explain(train(setup, folder / "split")[2]).split_calls
+    assert (train(setup, folder / "plain", resumes=True)[0] - expected).abs().max() <= 1e-5
+    return expected.tolist()
+
+
+def _resume_without_variable(folder, expected):
+    change, *_ = train(Setup("own sampler", accumulation=2, samples=8), folder, resumes=True)
+    assert (change - torch.tensor(expected)).abs().max() <= 1e-5
+
+
+def test_a_checkpoint_resumes_with_and_without_the_variable(launch, tmp_path):
+    expected, _ = launch(_resume, tmp_path)
+    (tmp_path / "store").unlink(missing_ok=True)
+    launch(_resume_without_variable, tmp_path / "split", expected)
+
+
+def _verify_and_explain():
+    setup = Setup(samples=4)
+    expected = train(setup)
+    set_variable(2)
+    os.environ.update(SEQSYNC_VERIFY="1", SEQSYNC_EXPLAIN="1")
+    with contextlib.redirect_stdout(io.StringIO()) as out:
+        with contextlib.redirect_stderr(io.StringIO()) as errors:
+            actual = train(setup)
+    assert_same_run(actual, expected, setup)
+    model = actual[2].module
+    x = torch.ones(1, 40, 4)
+    assert "28 gradients" in seqsync.torch.verify(model, lambda model: model(x).square().mean())
+    return out.getvalue(), errors.getvalue()
+
+
+def test_the_variables_that_verify_and_explain(launch):
+    (out, errors), other = launch(_verify_and_explain)
+    assert "the loss and 28 gradients of Denoiser are those of the unsplit model" in errors
+    assert out.count("the first training step of Denoiser") == out.count("FLOPs were split") == 1
+    assert other == ("", "")

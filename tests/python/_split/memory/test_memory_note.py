@@ -1,0 +1,124 @@
+"""An error of the real allocator gets one note, with its place, its holders and a remedy."""
+
+import contextlib
+import io
+import sys
+import traceback
+
+import mock_gpu
+import pytest
+import torch
+import torch.distributed as dist
+from support.core.allocator import SETTING, allocate_too_much, fragment, mebibytes
+from support.gpus import join
+from support.split.jobs import Job, Net
+from support.split.short import threshold
+from support.split.variable import set_variable
+from torch import nn
+from torch.cuda import OutOfMemoryError
+
+pytestmark = [pytest.mark.slow, pytest.mark.thorough]
+
+SPLIT = "Net over 2 ranks, for the batch of rank"
+SHORT = "has not split the call of Net, since its batch counts as short"
+
+
+@contextlib.contextmanager
+def noting(*phrases):
+    with pytest.raises(OutOfMemoryError) as raised:
+        yield
+    with contextlib.redirect_stderr(io.StringIO()) as output:
+        raised.value.__suppress_context__ = True
+        raised.value.__cause__ = None
+        sys.excepthook(raised.type, raised.value, raised.tb)
+    traceback.clear_frames(raised.tb)
+    text = output.getvalue()
+    assert raised.type is OutOfMemoryError and text.count("seqsync: ") == 1, text
+    assert all(phrase in text for phrase in phrases), text
+    assert text.count("is fragmented") == (f"Set {SETTING}" in phrases), text
+
+
+def forward(job):
+    model = job.wrap()
+    with noting(SPLIT, "KiB of weights", "Next: Checkpoint"):
+        job.nets[0].last.register_forward_hook(allocate_too_much)
+        try:
+            model(job.batch())
+        finally:
+            dist.barrier()
+
+
+def fragmented(job):
+    model = job.wrap()
+    job.nets[0].last.register_forward_hook(fragment)
+    with noting(SPLIT, f"Set {SETTING}"):
+        model(job.batch())
+
+
+def backward(job):
+    model = job.wrap(lambda: Net(reentrant=False))
+    job.nets[0].last.register_full_backward_hook(allocate_too_much)
+    with noting(SPLIT, "SEQSYNC_TILE_TOKENS"):
+        model(job.batch()).sum().backward()
+
+
+def short_forward(job):
+    model = job.wrap()
+    job.nets[0].last.register_forward_hook(allocate_too_much)
+    with threshold("1000"), noting(SHORT, "Next: Set SEQSYNC_SPLIT_ABOVE"):
+        model(job.batch())
+
+
+def short_backward(job):
+    model = job.wrap()
+    job.nets[0].last.register_full_backward_hook(allocate_too_much)
+    with threshold("1000"), noting("backward pass", SHORT):
+        model(job.batch()).sum().backward()
+
+
+def outside(job):
+    job.teacher = nn.Sequential(nn.Embedding(15 << 15, 1 << 15, device="meta"))
+    job.teacher.to_empty(device="cuda")
+    model = job.wrap()
+    model(job.batch()).sum().backward()
+    p = nn.Parameter(torch.empty(1 << 28, device="cuda"))
+    p.grad = torch.empty_like(p)
+    optimizer = torch.optim.SGD([p], 0.1, momentum=0.9)
+    optimizer.step()
+    held = (
+        "60.0 GiB of weights of Sequential, 2.4 GiB of memory outside this process's allocator, "
+        "2.0 GiB of optimizer state, 1.0 GiB of gradients"
+    )
+    with noting("has not split this code", held, "Shard the weights"):
+        mebibytes(18_000)
+    with noting("has not split this code", "Next: Run this code on smaller pieces"):
+        allocate_too_much()
+
+
+def never_found(job):
+    class Hungry(nn.Module):
+        def forward(self, x):
+            allocate_too_much()
+
+    teacher = nn.Sequential(*Net().blocks).cuda()
+    job.wrap()(job.batch()).sum().backward()
+    y = teacher(job.batch())
+    y.register_hook(allocate_too_much)
+    with noting("backward pass", "has not recognized Sequential"):
+        y.sum().backward()
+    with noting("has not recognized Sequential", "nn.ModuleList"):
+        teacher.append(Hungry())(job.batch())
+
+
+def run(folder, script, wrapper):
+    join(folder)
+    set_variable(2)
+    script(Job(wrapper, "cuda"))
+
+
+SCRIPTS = forward, fragmented, backward, short_forward, short_backward, outside, never_found
+
+
+@pytest.mark.parametrize("script, wrapper", [*((x, "DDP") for x in SCRIPTS), (forward, "FSDP2")])
+def test_the_note(gpus, tmp_path, script, wrapper):
+    gpus(run, tmp_path, script, wrapper, env=mock_gpu.settings(without_values=1))

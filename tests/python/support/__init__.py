@@ -1,0 +1,1 @@
+"""Models, loops and helpers that several test files share. No test file imports another."""

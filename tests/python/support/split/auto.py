@@ -1,0 +1,69 @@
+"""Limits the memory that SEQSYNC_SPLIT=auto finds, and records the sizes that it then chooses."""
+
+import contextlib
+import math
+import random
+from unittest import mock
+
+import torch
+
+from seqsync.torch._split.memory import holders
+from seqsync.torch._split.model.watched import WatchedModel
+from seqsync.torch._split.reporting.training import training
+from seqsync.torch._split.short import room
+from seqsync.torch._split.short.limits import Limits
+from support.split.jobs import compare
+
+
+@contextlib.contextmanager
+def chosen_sizes():
+    """Yields a list with the size of the groups of each training call. It is 1 without turns."""
+    sizes = []
+    original = WatchedModel.count_call
+
+    def count_call(model, module, plan):
+        if torch.is_grad_enabled():
+            sizes.append(len(plan.sizes) if plan.owners else 1)
+        original(model, module, plan)
+
+    with mock.patch.object(WatchedModel, "count_call", count_call):
+        yield sizes
+
+
+@contextlib.contextmanager
+def drawn_memory():
+    """Draws the free memory for each batch, from too little for its turn to more than it needs."""
+    original = Limits.can_predict
+    needed = 0
+
+    def can_predict(limits, sizes, tokens):
+        nonlocal needed
+        if is_possible := original(limits, sizes, tokens):
+            needed = limits.bytes_of_whole(tokens, 1, False)
+        return is_possible
+
+    def free_bytes(device):
+        share = random.Random(training.batches).choice([0.2, 1.4, 1.4, 4])
+        return holders.missing_gradients(device) + share * needed
+
+    with mock.patch.object(Limits, "can_predict", can_predict):
+        with mock.patch.object(room, "free_bytes", free_bytes):
+            yield
+
+
+def nothing_fits_whole():
+    """Every batch of a usual length then needs a turn, for which two ranks are enough."""
+    return mock.patch.object(Limits, "bytes_of_whole", lambda *_: math.inf)
+
+
+def compare_in_drawn_memory(cases, value="auto", device="cpu"):
+    with chosen_sizes() as sizes, drawn_memory():
+        compare(value, cases, device)
+    return sizes
+
+
+def compare_on_pairs(cases, value="auto", device="cpu"):
+    """Returns the chosen sizes and the log."""
+    with chosen_sizes() as sizes, nothing_fits_whole():
+        lines, _ = compare(value, cases, device)
+    return sizes, lines
