@@ -1,4 +1,9 @@
-"""Draws loops, wrappers, groups, sizes and hidden state, and compares each with its plain run."""
+"""Drawn jobs have the weights, logs and random streams of their plain runs.
+
+support/split/drawn.py is their generator. SEQSYNC_TEST_SEEDS, such as 100-200, draws others.
+"""
+
+import importlib
 
 import pytest
 from support.seeds import seeds_from
@@ -9,44 +14,73 @@ from support.versions import has
 
 pytestmark = pytest.mark.slow
 
+thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
+oldest = pytest.mark.oldest
+with_frameworks = pytest.mark.xdist_group("frameworks")
 
-WRAPPERS = "DDP", "accelerate", *["FSDP2"] * has("torch", "2.6")
-
-
-@pytest.mark.parametrize(
-    "workers, size, count",
-    [
-        pytest.param(2, 2, 3, marks=pytest.mark.oldest),
-        pytest.param(3, 3, 6, marks=pytest.mark.thorough),
-        pytest.param(4, 2, 6, marks=pytest.mark.thorough),
-        pytest.param(4, 4, 4, marks=pytest.mark.thorough),
-    ],
-)
-def test_drawn_loops(launch, workers, size, count):
-    seeds = seeds_from(100 * workers + 10 * size, count)
-    launch(compare, size, drawn(seeds, WRAPPERS), workers=workers)
+DRIVERS = {
+    "pytorch": ("DDP", "accelerate", *["FSDP2"] * has("torch", "2.6")),
+    "zero": ("ZeRO-1", "ZeRO-2", "ZeRO-3"),
+    "trainer": ("Trainer",),
+    "lightning": ("lightning", "pytorch_lightning"),
+}
 
 
-@pytest.mark.thorough
-@pytest.mark.xdist_group("frameworks")
-def test_drawn_loops_with_zero(launch, with_deepspeed):
-    launch(compare, 2, drawn(seeds_from(0, 5), ("ZeRO-1", "ZeRO-2", "ZeRO-3")))
-
-
-@pytest.mark.thorough
-@pytest.mark.parametrize(
-    "wrappers",
-    [
-        WRAPPERS,
-        pytest.param(("ZeRO-1", "ZeRO-2", "ZeRO-3"), marks=pytest.mark.xdist_group("frameworks")),
-    ],
-    ids=["pytorch", "zero"],
-)
-def test_drawn_loops_in_drawn_memory(request, launch, wrappers):
-    if "ZeRO-1" in wrappers:
+@pytest.fixture
+def drivers(request, kind):
+    """Imports their libraries once for all ranks."""
+    if kind == "zero":
         request.getfixturevalue("with_deepspeed")
-    cases = drawn(seeds_from(500, 6), wrappers)
-    for _, script in cases:
-        script.threshold = ""
+    for name in {"trainer": ["transformers.trainer"], "lightning": DRIVERS[kind]}.get(kind, ()):
+        importlib.import_module(name)
+    return DRIVERS[kind]
+
+
+@pytest.mark.parametrize(
+    "kind, workers, size, count",
+    [
+        pytest.param("pytorch", 2, 2, 3, marks=oldest),
+        pytest.param("pytorch", 3, 3, 6, marks=prerelease),
+        pytest.param("pytorch", 4, 2, 6, marks=thorough),
+        pytest.param("zero", 2, 2, 5, marks=[thorough, with_frameworks]),
+    ],
+)
+def test_own_loops(launch, drivers, workers, size, count):
+    seeds = seeds_from(100 * workers + 10 * size, count)
+    launch(compare, size, drawn(seeds, drivers), workers=workers)
+
+
+def compare_in_framework(cases):
+    lines, runs = compare(2, cases)
+    if cases[0][0] != "Trainer":  # Lightning runs its last batch inside the optimizer's step
+        assert not any("sums the gradients of each turn" in line for line in lines)
+    for split, _, _ in runs:  # some calls of each run are whole
+        assert split["own tokens"] < 0.8 * split["tokens"]
+
+
+@pytest.mark.parametrize(
+    "kind, first, count",
+    [
+        pytest.param("trainer", 0, 2, marks=oldest),
+        pytest.param("trainer", 2, 6, marks=thorough),
+        pytest.param("lightning", 10, 6, marks=[thorough, oldest]),
+    ],
+)
+def test_frameworks(launch, drivers, first, count):
+    launch(compare_in_framework, drawn(seeds_from(first, count), drivers))
+
+
+@pytest.mark.parametrize(
+    "kind, first, count",
+    [
+        pytest.param("pytorch", 500, 6, marks=thorough),
+        pytest.param("zero", 500, 3, marks=[prerelease, with_frameworks]),
+        pytest.param("trainer", 20, 3, marks=prerelease),
+        pytest.param("lightning", 30, 2, marks=prerelease),
+    ],
+)
+def test_drawn_memory(launch, drivers, first, count):
+    cases = drawn(seeds_from(first, count), drivers, threshold="")
     for sizes in launch(compare_in_drawn_memory, cases, workers=4):
         assert set(sizes) == {1, 2, 4}

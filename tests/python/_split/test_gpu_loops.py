@@ -11,7 +11,7 @@ import torch.distributed as dist
 from support.gpus import WITHOUT_VALUES, fully_shard, join
 from support.seeds import seeds_from
 from support.split import drawn, loops, short, states
-from support.split.jobs import WIDTH, Job, Net, compare_on_gpus, error, expecting
+from support.split.jobs import WIDTH, Job, Net, cases, compare_on_gpus, error, expecting
 from support.split.variable import flat_state, set_variable
 from support.versions import needs
 from torch import nn
@@ -21,14 +21,26 @@ import seqsync.torch
 pytestmark = [pytest.mark.slow, pytest.mark.thorough]
 
 
+# The loops in which streams matter: they copy, wait, draw or send beside the passes.
 GROUPS = {
-    "common": [("DDP", x) for x in (*loops.FOR_ALL_WRAPPERS, *loops.WITHOUT_ZERO)],
-    "loops": [("DDP", x) for x in loops.FOR_DDP],
-    "states": [("DDP", x) for x in (*states.FOR_ALL_WRAPPERS, *states.FOR_DDP)],
-    "short": [(x, y) for x in ("DDP", "FSDP2") for y in short.LOOPS],
-    "FSDP2": [
-        ("FSDP2", x) for x in (*loops.FOR_ZERO_3, loops.no_sync, loops.gan, states.attributes)
-    ],
+    "loops": cases(
+        "DDP",
+        loops.several_calls,
+        loops.offloaded_activations,
+        loops.scaled_float16,
+        loops.communication_hook,
+        loops.collective_between_the_layers,
+        loops.language_model,
+    ),
+    "states": cases(
+        "DDP",
+        states.generators_of_the_model,
+        states.checkpoints_draw_again,
+        states.block_swapping,
+        states.experts_and_swapping_in_a_replay,
+        short.mixed_in_a_replay,
+    ),
+    "FSDP2": cases("FSDP2", loops.checkpoints, loops.no_sync, short.mixed),
 }
 
 
@@ -44,8 +56,8 @@ def test_a_relay_and_a_replay(gpus, tmp_path):
 
 
 def test_drawn_loops_in_two_groups(gpus, tmp_path):
-    cases = drawn.drawn(seeds_from(0, 4), ("DDP", "FSDP2"))
-    gpus(compare_on_gpus, tmp_path, 2, cases, nodes=2, workers=2)
+    scripts = drawn.drawn(seeds_from(0, 4), ("DDP", "FSDP2"))
+    gpus(compare_on_gpus, tmp_path, 2, scripts, nodes=2, workers=2)
 
 
 class Scale(nn.Module):

@@ -19,7 +19,6 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from support.seeds import seeds_from
 from support.split.jobs import PROBES, WIDTH, Job, Net, compare, count, error, expecting, run
 from support.split.loops import llama
 from support.split.offered_calls import (
@@ -462,27 +461,28 @@ def test_an_obstacle_costs_only_what_it_must(launch, workers):
     assert any("each layer of Reporting its own turns, since the collective" in x for x in lines)
 
 
-# Drawn scripts
+# Calls beside the training, on all ranks or on some
+
+KINDS = "validation", "teacher", "critic", "unused critic"
 
 
 @dataclasses.dataclass
 class Calls:
-    """Draws calls beside the training, and for each the ranks that make it."""
+    """Each kind of call in turn. Every other one is for all ranks, and `phase` says which."""
 
-    seed: int
+    phase: int
     whole = True
     warning = ALONE
 
     def __call__(self, job):
-        draw = random.Random(self.seed)
         model = job.wrap()
         teacher = frozen(job)
         train(job, model)
-        for _ in range(5):
-            kind = draw.choice(["validation", "teacher", "critic", "unused critic"])
-            everyone = range(dist.get_world_size())
-            is_for_all = draw.random() < 0.5 or (kind == "validation" and "FSDP" in job.wrapper)
-            ranks = everyone if is_for_all else draw.sample(everyone, draw.choice(everyone[1:]))
+        everyone = range(dist.get_world_size())
+        for i, kind in enumerate(KINDS, self.phase):
+            is_for_all = i % 2 == 0 or (kind == "validation" and "FSDP" in job.wrapper)
+            some = everyone[:1], everyone[1:], everyone[-1:]
+            ranks = everyone if is_for_all else some[i % 3]
             with splitting() if is_for_all else contextlib.nullcontext():
                 self.step(job, model, teacher, kind, job.rank in ranks)
 
@@ -502,10 +502,9 @@ class Calls:
 
 @thorough
 @pytest.mark.parametrize("workers", [2, 4])
-def test_drawn_calls(launch, workers):
+def test_each_kind_of_call_on_all_ranks_or_on_some(launch, workers):
     wrappers = "none", "DDP", "replicate", *["FSDP1", "FSDP2"] * has("torch", "2.6")
-    seeds = seeds_from(10 * workers, len(wrappers))
-    cases = [(wrappers[seed % len(wrappers)], Calls(seed)) for seed in seeds]
+    cases = [(wrapper, Calls(i)) for i, wrapper in enumerate(wrappers, workers // 2)]
     launch(compare_all_lengths, cases, workers=workers)
 
 

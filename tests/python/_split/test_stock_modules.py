@@ -373,11 +373,21 @@ def test_a_sample_of_modules_and_modes(launch, seed):
     launch(under_variable, random.Random(seed).sample(cases, 6))
 
 
+def paired_cases(number, name, seed):
+    """Four cases of a module. They have each mode, each use of gradients, and both paddings."""
+    with_graph, without_graph = ("train", "eval") if (number + seed) % 2 else ("eval", "train")
+    modes = (with_graph, "on"), (without_graph, "off"), ("eval", "inference"), ("eval", "frozen")
+    has_padding = itertools.cycle([True, False] if (number // 2 + seed) % 2 else [False, True])
+    return [Case(name, *mode, next(has_padding), seed) for mode in modes]
+
+
 @thorough
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("part", range(2))
 @pytest.mark.parametrize("seed", seeds_from(1, 1))
-def test_all_modules_in_all_modes(launch, seed, part):
-    launch(under_variable, [x for name in list(STOCK)[part::4] for x in all_cases(name, seed)])
+def test_each_module_in_each_mode(launch, seed, part):
+    modules = list(enumerate(STOCK))
+    half = modules[: len(modules) // 2] if part == 0 else modules[len(modules) // 2 :]
+    launch(under_variable, [x for number, name in half for x in paired_cases(number, name, seed)])
 
 
 def frozen_encoder_as_model():

@@ -11,9 +11,6 @@ import pytest
 from support.processes import until
 
 from compare.commands import contents, report_in
-from compare.commands import finish as finish
-from compare.commands import out as out
-from compare.commands import start as start
 
 FRAMEWORKS = Path(__file__).with_name("saving_trainers.py")
 WITHOUT_SECCOMP = sys.executable, Path(__file__).with_name("without_seccomp.py")

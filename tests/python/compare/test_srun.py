@@ -9,9 +9,6 @@ import threading
 import pytest
 
 from compare.commands import contents
-from compare.commands import finish as finish
-from compare.commands import out as out
-from compare.commands import start as start
 from seqsync.compare._guard.srun import why_unguarded
 from seqsync.compare.probe import GUARD_VARIABLE
 

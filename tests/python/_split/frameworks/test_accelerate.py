@@ -21,9 +21,6 @@ import seqsync.torch
 
 pytestmark = pytest.mark.slow
 
-LOADERS = "shuffled", "buckets", "own sampler", "iterable", "dispatching"
-WRAPPERS = "DDP", "DDP with batch norm", "FSDP2", "LoRA by hand"
-
 
 class Stream(IterableDataset):
     def __init__(self, clips):
@@ -164,42 +161,40 @@ def _compare(size, setups):
     return lines
 
 
-def drawn_setups(seed, count, wrappers):
-    draw = random.Random(seed)
-    loaders = draw.sample(LOADERS, len(LOADERS))
-    wrappers = draw.sample(wrappers, len(wrappers))
-    return [
-        Setup(
-            loaders[i % len(loaders)],
-            wrappers[i % len(wrappers)],
-            accumulation=draw.randint(1, 3),
-            samples=draw.randint(7, 13),
-            checkpoints=draw.random() < 0.3,
-        )
-        for i in range(count)
-    ]
+# Each loader and each wrapper, with epochs that end within a step and with some that do not.
+SETUPS = [
+    Setup("shuffled", "DDP", accumulation=3, samples=13),
+    Setup("buckets", "DDP with batch norm", accumulation=2, samples=7),
+    Setup("own sampler", "FSDP2", accumulation=2, samples=8, checkpoints=True),
+    Setup("iterable", "LoRA by hand", accumulation=1, samples=9),
+    Setup("dispatching", "DDP", accumulation=2, samples=11, checkpoints=True),
+]
+IN_TWO_GROUPS = [
+    Setup("shuffled", "LoRA by hand", accumulation=2, samples=13, checkpoints=True),
+    Setup("dispatching", "FSDP2", accumulation=3, samples=10),
+    Setup("iterable", "DDP with batch norm", accumulation=1, samples=7),
+]
+WITH_ZERO = [
+    Setup("shuffled", "ZeRO-1", accumulation=3, samples=11),
+    Setup("iterable", "ZeRO-2", accumulation=2, samples=7, checkpoints=True),
+    Setup("buckets", "ZeRO-3", accumulation=2, samples=9),
+]
 
 
+@pytest.mark.thorough
 @needs("torch", "2.6", "torch.distributed.fsdp.fully_shard")
 @pytest.mark.parametrize(
-    "workers, size",
-    [
-        (2, 2),
-        pytest.param(3, 3, marks=pytest.mark.thorough),
-        pytest.param(4, 2, marks=pytest.mark.thorough),
-        (4, 4),
-    ],
+    "workers, setups", [(2, SETUPS), (4, IN_TWO_GROUPS)], ids=["one group", "two groups"]
 )
-def test_drawn_scripts(launch, workers, size):
-    setups = drawn_setups(10 * workers + size, 5 if workers == 2 else 3, WRAPPERS)
-    line, *_ = launch(_compare, size, setups, workers=workers)[0]
-    assert f"Denoiser over groups of {size} ranks; " in line
+def test_loaders_and_wrappers(launch, workers, setups):
+    line, *_ = launch(_compare, 2, setups, workers=workers)[0]
+    assert "Denoiser over groups of 2 ranks; " in line
 
 
 @pytest.mark.thorough
 @pytest.mark.xdist_group("frameworks")
 def test_zero(launch, with_deepspeed):
-    launch(_compare, 2, drawn_setups(0, 4, ("ZeRO-1", "ZeRO-2", "ZeRO-3")))
+    launch(_compare, 2, WITH_ZERO)
 
 
 def test_mixed_precision(launch):

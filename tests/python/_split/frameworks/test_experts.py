@@ -8,6 +8,7 @@ import pytest
 import torch.distributed as dist
 from support.frameworks import cp_size_variable
 from support.frameworks.experts import loaded, lora_run, new_trainer, trained, weights
+from support.frameworks.experts import pretrained as pretrained
 from support.frameworks.trainers import assert_same
 from support.split import variable
 from support.versions import needs

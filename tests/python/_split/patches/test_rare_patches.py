@@ -10,7 +10,8 @@ import torch
 import torch.distributed as dist
 from support.parity import assert_close, assert_same_gradients, pair
 from support.processes import finish, line
-from support.split import loops, short, steps, trainer_runs, turn_loops
+from support.split import loops, short, trainer_runs, turn_loops
+from support.split.drawn import Script
 from support.split.jobs import PROBES, WIDTH, Block, Job, Net, compare, count, error, expecting
 from support.split.short import threshold
 from support.split.variable import set_variable
@@ -216,8 +217,7 @@ def test_an_engine_steps_only_in_the_last_turn(launch, with_deepspeed):
 
 @expecting(whole=True, warning="must run once for each batch")
 def logging_in_forward(job):
-    options = {"has_own_step": False, "has_checkpoints": False, "threshold": "0"}
-    steps.Step(seed=0, habits=["counts"], accumulation=1, **options)(job)
+    Script("lightning", habits=["counts"], threshold="0")(job)
 
 
 @thorough

@@ -1,25 +1,29 @@
-"""Draws training jobs from seeds."""
+"""The generator of drawn jobs.
+
+A seed draws a driver, the model's hidden state, the habits of the loss, the loop and the lengths.
+The driver is a wrapper in the script's own loop, or a framework that has the loop.
+"""
 
 import contextlib
 import dataclasses
 import random
+from collections.abc import Sequence
 
 import torch
 import torch.distributed as dist
 from torch import nn
 
-from support.split.jobs import WIDTH, Net, error
+from support.split import drivers
+from support.split.jobs import PROBES, WIDTH, Net, error
 from support.split.short import threshold
 from support.versions import has
 
 STATES = "attribute", "variable", "generator", "statistics", "hook", "kept loss", "argument"
-BETWEEN = "nothing", "nothing", "gather", "barrier", "draw", "teacher", "second call"
-VARIABLES = {}
+HABITS = "counts", "sum before", "weight after", "queue", "teacher"
+BETWEEN = "nothing", "nothing", "gather", "barrier", "draw", "own teacher", "second call"
+CLEARS = "after the step", "before the call", "after the call"
 THRESHOLDS = "", "", "0", "40"
-
-
-def draw_length(draw):
-    return draw.randint(17, 40) if draw.random() < 0.6 else draw.randint(41, 170)
+VARIABLES = {}
 
 
 class Drawn(Net):
@@ -44,89 +48,147 @@ class Drawn(Net):
         return y
 
 
-@dataclasses.dataclass
-class Script:
-    """A loop. All ranks draw the same one, and each its own lengths."""
+@contextlib.contextmanager
+def as_teacher():
+    """Such a call runs whole if it fits, so its tokens do not count in the share that is split."""
+    before = dict(PROBES)
+    with torch.no_grad():
+        yield
+    PROBES.update(before)
 
-    seed: int
-    wrapper: str
-    reentrant: bool | None
-    states: list[str]
-    accumulation: int
-    skips_sync: bool
-    clears: str  # when
-    between: list[str]  # the call and the backward pass, for each batch
-    threshold: str  # SEQSYNC_SPLIT_ABOVE
 
-    @property
-    def whole(self):
-        return "teacher" in self.between or self.threshold != "0"
+class Loss:
+    """What the script does from the start of a batch to its backward pass."""
 
-    @classmethod
-    def draw(cls, seed, wrappers):
-        draw = random.Random(seed)
-        wrapper = draw.choice(wrappers)
-        accumulation = draw.randint(1, 3)
-        between = draw.choices(BETWEEN, k=accumulation * max(2, 4 // accumulation))
-        # DDP allows a reentrant checkpoint only one call, and no hook can take a graph out of one.
-        states = draw.sample(STATES, draw.randint(0, 4))
-        may_reenter = "second call" not in between and "hook" not in states
-        reentrant = draw.choice([None, False, *[True] * may_reenter])
-        clears = draw.choice(["after the step", "before the call", "after the call"])
-        loop = accumulation, draw.random() < 0.5, clears, between
-        return cls(seed, wrapper, reentrant, states, *loop, draw.choice(THRESHOLDS))
+    def __init__(self, script, job):
+        self.script = script
+        self.job = job
+        self.batches = 0
+        self.tokens = 0
+        self.earlier = torch.zeros(WIDTH, device=job.device)
+        torch.manual_seed(7)
+        self.teacher = Net().to(job.device).eval().requires_grad_(False)
+        VARIABLES["gain"] = 1.0
 
-    def __call__(self, job):
-        with threshold(self.threshold):
-            self.train(job)
+    def __call__(self, model, x):
+        habits = self.script.habits
+        scale = torch.tensor(float(x.shape[1]), device=x.device)
+        if "counts" in habits:
+            self.tokens += x.shape[1]
+            self.job.log.append(self.tokens)
+        if "sum before" in habits:
+            dist.all_reduce(scale)
 
-    def train(self, job):
-        model = job.wrap(lambda: Drawn(self), self.accumulation)
-        optimizer = job.optimizers[model]
-        lengths = random.Random(f"{self.seed} {job.rank}")
-        for i, between in enumerate(self.between):
-            is_first = i % self.accumulation == 0
-            is_last = (i + 1) % self.accumulation == 0
-            with job.no_sync(model, self.skips_sync and not is_last):
-                if is_first and self.clears == "before the call":
-                    model.zero_grad()
-                loss = self.loss(job, model, job.batch(draw_length(lengths)), between)
-                if is_first and self.clears == "after the call":
-                    model.zero_grad()
-                job.backward(loss, model)
-                if is_last or job.is_zero or job.wrapper == "accelerate":
-                    optimizer.step()
-                if is_last and self.clears == "after the step":
-                    model.zero_grad()
+        y, extras = self.call_with_states(model, x)
+        loss = error(y, x + self.earlier) * x.shape[1] / scale + extras
+        loss = self.between(model, x, loss)
 
-    def loss(self, job, model, x, between):
-        net = job.nets[0]
+        if "queue" in habits:
+            self.earlier = y.detach().mean((0, 1))
+        if "teacher" in habits:
+            with as_teacher():
+                target = self.teacher(x)
+            loss = loss + error(y, target)
+        if "weight after" in habits:
+            largest = loss.detach().clone()
+            dist.all_reduce(largest, dist.ReduceOp.MAX)
+            loss = loss * loss.detach() / largest
+        self.job.log.append(loss.item())
+        return loss
+
+    def call_with_states(self, model, x):
+        """Returns the output, and the sum of the losses that the call has left elsewhere."""
+        (net,) = self.job.nets
         VARIABLES["gain"] = random.uniform(0.5, 1.5)
-        if "attribute" in self.states:
+        if "attribute" in self.script.states:
             net.blocks[1].strength = x[0, 0].sigmoid()
         extras = []
         with contextlib.ExitStack() as hooks:
-            if "hook" in self.states:
+            if "hook" in self.script.states:
                 hook = lambda module, args, y: extras.append(y.mean())  # noqa: E731
                 hooks.enter_context(net.first.register_forward_hook(hook))
-            loss = error(model(x + torch.randn_like(x), extras), x)
-        loss = loss + sum(extras) + getattr(net, "balance", 0)
-        job.log.append(net.calls)
-        job.gathered(loss, between == "gather")
-        if between == "barrier":
+            y = model(x + torch.randn_like(x), extras)
+        self.job.log.append(net.calls)
+        return y, sum(extras) + getattr(net, "balance", 0)
+
+    def between(self, model, x, loss):
+        """Does what this batch has between its call and its backward pass."""
+        event = self.script.between[self.batches % len(self.script.between)]
+        self.batches += 1
+        has_statistics = "statistics" in self.script.states
+        self.job.gathered(loss, event == "gather")
+        if event == "barrier":
             dist.barrier()
-        if between == "draw":
+        if event == "draw":
             loss = loss * torch.rand((), device=x.device)
         # Under an older DDP, the plain run fails if a call overwrites statistics that a graph has.
-        if between == "teacher" and ("statistics" not in self.states or has("torch", "2.12")):
-            with torch.no_grad():
-                teacher = error(model(x, []), x)
-            loss = loss * teacher
-        if between == "second call" and "statistics" not in self.states:
+        if event == "own teacher" and (not has_statistics or has("torch", "2.12")):
+            with as_teacher():
+                weight = error(model(x, []), x)
+            loss = loss * weight
+        if event == "second call" and not has_statistics:
             loss = loss + error(model(x.flip(1), []), x)
         return loss
 
 
-def drawn(seeds, wrappers):
-    scripts = [Script.draw(seed, wrappers) for seed in seeds]
-    return [(script.wrapper, script) for script in scripts]
+@dataclasses.dataclass
+class Script:
+    """A loop for `compare`. All ranks draw the same one, and each has its own lengths."""
+
+    driver: str
+    seed: int = 0
+    reentrant: bool | None = None  # None stands for no checkpoints
+    states: Sequence[str] = ()
+    habits: Sequence[str] = ()
+    between: Sequence[str] = ("nothing",)  # the call and the backward pass, for each batch
+    accumulation: int = 1
+    skips_sync: bool = False  # in the script's own loop
+    clears: str = "after the step"  # in the script's own loop
+    has_own_step: bool = False  # in a framework, the script runs the backward pass itself
+    threshold: str = ""  # SEQSYNC_SPLIT_ABOVE
+
+    @classmethod
+    def draw(cls, seed, driver):
+        draw = random.Random(seed)
+        accumulation = draw.randint(1, 3)
+        between = draw.choices(BETWEEN, k=accumulation * max(2, 4 // accumulation))
+        states = draw.sample(STATES, draw.randint(0, 4))
+        # DDP allows a reentrant checkpoint only one call, and no hook can take a graph out of one.
+        may_reenter = "second call" not in between and "hook" not in states
+        return cls(
+            driver,
+            seed,
+            reentrant=draw.choice([None, False, *[True] * may_reenter]),
+            states=states,
+            habits=draw.sample(HABITS, draw.randint(0, 3)),
+            between=between,
+            accumulation=accumulation,
+            skips_sync=draw.random() < 0.5,
+            clears=draw.choice(CLEARS),
+            has_own_step=draw.random() < 0.5,
+            threshold=draw.choice(THRESHOLDS),
+        )
+
+    @property
+    def whole(self):
+        """Whether some calls may run whole."""
+        return self.threshold != "0" or self.driver in drivers.FRAMEWORKS
+
+    def model(self):
+        return Drawn(self)
+
+    def lengths(self, rank, count):
+        draw = random.Random(f"{self.seed} {rank}")
+        ranges = [(17, 40) if draw.random() < 0.6 else (41, 170) for _ in range(count)]
+        return [draw.randint(*each) for each in ranges]
+
+    def __call__(self, job):
+        train = drivers.FRAMEWORKS.get(self.driver, drivers.own_loop)
+        with threshold(self.threshold):
+            train(self, job, Loss(self, job))
+
+
+def drawn(seeds, names, **fixed):
+    """Cases for `compare`. The seeds go round the drivers in `names`."""
+    scripts = [Script.draw(seed, names[seed % len(names)]) for seed in seeds]
+    return [(script.driver, dataclasses.replace(script, **fixed)) for script in scripts]
