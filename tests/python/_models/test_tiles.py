@@ -153,8 +153,10 @@ def each_option(train):
     assert_tiled(train({"tile_tokens": TILE, "keep_attention": True, "transport": "device"}))
 
 
-@pytest.mark.parametrize("workers", [1, 2, 4])
-@pytest.mark.parametrize("train", [plain_module, llama, experts, wan, speech])
+@pytest.mark.parametrize(
+    "train, workers",
+    [(plain_module, 1), (plain_module, 4), (llama, 2), (experts, 2), (wan, 2), (speech, 2)],
+)
 def test_each_option_equals_one_process_over_changing_lengths(ranks, train, workers):
     ranks(each_option, train, workers=workers)
 

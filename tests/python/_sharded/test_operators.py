@@ -14,12 +14,11 @@ from seqsync.torch._sharded.tensor import Sharded
 
 @pytest.mark.slow
 @pytest.mark.thorough
-@pytest.mark.parametrize(
-    "part, least", [pytest.param(None, 333, id="every sixth"), (0, 555), (1, 555), (2, 555)]
-)
-def test_pytorchs_operator_samples(ranks, part, least):
+@pytest.mark.parametrize("part", range(3))
+def test_pytorchs_operator_samples(ranks, part):
+    """test_decisions.py has the remaining sixth of the operators."""
     for counts, wrong in ranks(with_rules, part):
-        assert wrong == [] and counts["refused"] == 0 and counts["right"] > least, counts
+        assert wrong == [] and counts["refused"] == 0 and counts["right"] > 555, counts
 
 
 @pytest.mark.slow

@@ -73,7 +73,7 @@ def _mistakes():
             body(model(clip))
 
     with pytest.raises(
-        seqsync.UnsupportedError, match="SGD steps at .*test_loop.py.*after the loop"
+        seqsync.UnsupportedError, match="SGD steps at .*test_turns.py.*after the loop"
     ):
         loop(lambda y: (y.sum().backward(), optimizer.step()))
     with pytest.raises(seqsync.UnsupportedError, match="cleared or changed"):

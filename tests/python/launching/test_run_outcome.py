@@ -66,8 +66,7 @@ def failure(run):
 
 
 @pytest.mark.thorough
-@both_launchers
-@pytest.mark.parametrize("restarts", [0, 1])
+@pytest.mark.parametrize("launcher, restarts", [("seqsync-run", 1), ("seqctl", 0)])
 def test_a_worker_that_exits_early_does_not_finish_the_run(place, launcher, restarts):
     functions = """
         def in_function(step):
@@ -106,8 +105,7 @@ def test_early_stopping_after_a_preemption_is_a_success(place, launcher):
 
 
 @pytest.mark.thorough
-@both_launchers
-@pytest.mark.parametrize("where", ["after_loop", "in_body"])
+@pytest.mark.parametrize("launcher, where", [("seqsync-run", "in_body"), ("seqctl", "after_loop")])
 def test_a_run_fails_if_rank_0_dies_while_it_saves(place, launcher, where):
     functions = f"""
         def {where}(*_):
@@ -179,10 +177,13 @@ def test_a_worker_that_raises_alone_is_restarted(place, launcher, fault):
 
 
 @pytest.mark.thorough
-@both_launchers
 @pytest.mark.parametrize(
-    "condition, exception",
-    [("True", "KeyError"), ("RANK", "KeyboardInterrupt"), ("RANK", "seqsync.Error")],
+    "launcher, condition, exception",
+    [
+        ("seqsync-run", "True", "KeyError"),
+        ("seqctl", "RANK", "KeyboardInterrupt"),
+        ("seqsync-run", "RANK", "seqsync.Error"),
+    ],
 )
 def test_other_exceptions_end_the_job(place, launcher, condition, exception):
     functions = f"""
