@@ -8,7 +8,7 @@ import importlib
 import pytest
 from support.seeds import seeds_from
 from support.split.auto import compare_in_drawn_memory
-from support.split.drawn import drawn
+from support.split.drawn import Script, drawn
 from support.split.jobs import compare
 from support.versions import has
 
@@ -49,6 +49,15 @@ def drivers(request, kind):
 def test_own_loops(launch, drivers, workers, size, count):
     seeds = seeds_from(100 * workers + 10 * size, count)
     launch(compare, size, drawn(seeds, drivers), workers=workers)
+
+
+@thorough
+@pytest.mark.parametrize("driver", ["DDP", *["FSDP2"] * has("torch", "2.6")])
+def test_what_few_seeds_draw(launch, driver):
+    states = "attribute", "generator", "kept loss"
+    reentrant = Script(driver, reentrant=True, states=states, between=["gather", "nothing"] * 2)
+    two_calls = Script(driver, reentrant=False, states=states, between=["second call"] * 4)
+    launch(compare, 2, [(driver, reentrant), (driver, two_calls)])
 
 
 def compare_in_framework(cases):

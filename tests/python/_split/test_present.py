@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.gpus import process_group
+from support.seeds import seeds_from
 from support.split import present
 from support.split.jobs import PROBES, Job, Net, compare, error, run
 from support.split.present import (
@@ -30,11 +31,6 @@ pytestmark = pytest.mark.slow
 thorough = pytest.mark.thorough
 
 WRAPPERS = "DDP", *["FSDP2"] * has("torch", "2.6")
-
-
-def seeds_from(first, count):
-    text = os.environ.get("SEQSYNC_TEST_SEEDS", f"{first}-{first + count}")
-    return range(*map(int, text.split("-")))
 
 
 @pytest.mark.oldest

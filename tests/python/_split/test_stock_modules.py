@@ -374,9 +374,9 @@ def test_a_sample_of_modules_and_modes(launch, seed):
 
 
 def paired_cases(number, name, seed):
-    """Four cases of a module. They have each mode, each use of gradients, and both paddings."""
-    with_graph, without_graph = ("train", "eval") if (number + seed) % 2 else ("eval", "train")
-    modes = (with_graph, "on"), (without_graph, "off"), ("eval", "inference"), ("eval", "frozen")
+    """Four cases of a module. Half of the modules get each pair of the rarer modes."""
+    rarer = [("eval", "on"), ("eval", "off")], [("train", "off"), ("eval", "inference")]
+    modes = ("train", "on"), ("eval", "frozen"), *rarer[(number + seed) % 2]
     has_padding = itertools.cycle([True, False] if (number // 2 + seed) % 2 else [False, True])
     return [Case(name, *mode, next(has_padding), seed) for mode in modes]
 
@@ -384,7 +384,7 @@ def paired_cases(number, name, seed):
 @thorough
 @pytest.mark.parametrize("part", range(2))
 @pytest.mark.parametrize("seed", seeds_from(1, 1))
-def test_each_module_in_each_mode(launch, seed, part):
+def test_all_modules_in_pairs_of_modes(launch, seed, part):
     modules = list(enumerate(STOCK))
     half = modules[: len(modules) // 2] if part == 0 else modules[len(modules) // 2 :]
     launch(under_variable, [x for number, name in half for x in paired_cases(number, name, seed)])

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from support.split.turn_loops import _compare, in_zero_2, without_turns
+from support.split.turn_loops import compare_turns, in_zero_2, without_turns
 from support.split.variable import Denoiser
 from support.tiny_models import text, tiny
 from torch import nn
@@ -48,18 +48,18 @@ def with_offloading(module, optimizer):
 
 @pytest.mark.oldest
 def test_ddp_and_averaging_by_hand(launch):
-    launch(_compare, [(in_ddp, {"transport": "device"}), (by_hand, {})])
+    launch(compare_turns, [(in_ddp, {"transport": "device"}), (by_hand, {})])
 
 
 @pytest.mark.thorough
 def test_groups(launch):
-    launch(_compare, [(in_ddp, {"cp_size": 2}), (by_hand, {"cp_size": 1})], workers=4)
+    launch(compare_turns, [(in_ddp, {"cp_size": 2}), (by_hand, {"cp_size": 1})], workers=4)
 
 
 @pytest.mark.thorough
 @pytest.mark.xdist_group("frameworks")
 def test_deepspeed(launch, with_deepspeed):
-    launch(_compare, [(in_zero_2, {}), (with_offloading, {})])
+    launch(compare_turns, [(in_zero_2, {}), (with_offloading, {})])
 
 
 def _mistakes():

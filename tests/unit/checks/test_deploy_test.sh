@@ -162,6 +162,10 @@ expect_run '' failed 0 'build-release package test_prerelease'
 expect_run release-one full-size 1 'build-release release-one-full'
 expect_run '' failed 0 'build-release release-one-full'
 
+echo 'all *' >build/test-logs/failed
+expect_run '' failed 0 "asan-one build-asan-quick build-release check first lint \
+older oldest python_lint release-one release-one_more second style test_a test_b test_costly"
+
 expect_run test_a quick 1 'build-release check release-one release-one_more style test_a test_b'
 expect_run '' failed 0 'build-release test_a'
 

@@ -368,7 +368,7 @@ def transformers_models():
 
 
 def test_transformers_models_with_each_version(libraries):
-    libraries.ranks(transformers_models, imports=["tiny_models"])
+    libraries.ranks(transformers_models, imports=["support.tiny_models"])
 
 
 def packed_batch_on_each_rank():
@@ -386,7 +386,7 @@ def packed_batch_on_each_rank():
 
 
 def test_joined_batches_keep_their_documents_apart(libraries):
-    libraries.ranks(packed_batch_on_each_rank, imports=["tiny_models"])
+    libraries.ranks(packed_batch_on_each_rank, imports=["support.tiny_models"])
 
 
 def kept_by_checkpoints():
@@ -411,4 +411,4 @@ def kept_by_checkpoints():
 
 @pytest.mark.thorough
 def test_a_checkpoint_keeps_the_result_with_sinks_and_windows(libraries):
-    libraries.ranks(kept_by_checkpoints, imports=["tiny_models"])
+    libraries.ranks(kept_by_checkpoints, imports=["support.tiny_models"])

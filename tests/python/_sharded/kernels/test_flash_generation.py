@@ -21,4 +21,4 @@ def conversations():
 
 
 def test_padding_windows_softcaps_and_sinks(libraries):
-    libraries.ranks(conversations, imports=["tiny_models"])
+    libraries.ranks(conversations, imports=["support.tiny_models"])

@@ -51,7 +51,11 @@ def with_noise(model):
 
 @pytest.mark.parametrize("kind, tokens", [("right", 20), ("left", 21), ("packed", 20)])
 def test_a_patched_llama_computes_each_token_once(libraries, kind, tokens):
-    imports = [f"{LIGER}.monkey_patch", "transformers.models.llama.modeling_llama", "tiny_models"]
+    imports = [
+        f"{LIGER}.monkey_patch",
+        "transformers.models.llama.modeling_llama",
+        "support.tiny_models",
+    ]
     assert sum(libraries.ranks(patched_llama, kind, imports=imports)) == tokens
 
 

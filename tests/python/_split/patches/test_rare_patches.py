@@ -212,7 +212,7 @@ def test_an_engine_steps_only_in_the_last_turn(launch, with_deepspeed):
         engine, *_ = turn_loops.in_zero_2(module, optimizer)
         return engine, lambda loss: (engine.backward(loss), engine.step()), lambda: None
 
-    launch(turn_loops._compare, [(as_in_accelerate, {})])
+    launch(turn_loops.compare_turns, [(as_in_accelerate, {})])
 
 
 @expecting(whole=True, warning="must run once for each batch")

@@ -1,4 +1,4 @@
-"""A tokenizer of words, phrases for it, and options of Trainer."""
+"""What plain training on phrases needs: a tokenizer, the phrases, options and the flat weights."""
 
 import torch
 import transformers

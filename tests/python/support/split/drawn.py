@@ -67,7 +67,7 @@ class Loss:
         self.tokens = 0
         self.earlier = torch.zeros(WIDTH, device=job.device)
         torch.manual_seed(7)
-        self.teacher = Net().to(job.device).eval().requires_grad_(False)
+        self.teacher = Net().to(job.device).eval()
         VARIABLES["gain"] = 1.0
 
     def __call__(self, model, x):
@@ -81,7 +81,7 @@ class Loss:
 
         y, extras = self.call_with_states(model, x)
         loss = error(y, x + self.earlier) * x.shape[1] / scale + extras
-        loss = self.between(model, x, loss)
+        loss = self.between(model, x, y, loss)
 
         if "queue" in habits:
             self.earlier = y.detach().mean((0, 1))
@@ -111,7 +111,7 @@ class Loss:
         self.job.log.append(net.calls)
         return y, sum(extras) + getattr(net, "balance", 0)
 
-    def between(self, model, x, loss):
+    def between(self, model, x, y, loss):
         """Does what this batch has between its call and its backward pass."""
         event = self.script.between[self.batches % len(self.script.between)]
         self.batches += 1
@@ -127,7 +127,7 @@ class Loss:
                 weight = error(model(x, []), x)
             loss = loss * weight
         if event == "second call" and not has_statistics:
-            loss = loss + error(model(x.flip(1), []), x)
+            loss = loss + error(model(x.flip(1), []), y)
         return loss
 
 

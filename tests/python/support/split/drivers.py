@@ -83,7 +83,7 @@ def with_lightning(script, job, loss_of):
         def __init__(self):
             super().__init__()
             self.net = net
-            self.teacher = loss_of.teacher
+            self.teacher = loss_of.teacher.requires_grad_(False)
             self.average = copy.deepcopy(net).requires_grad_(False)
             self.automatic_optimization = not script.has_own_step
 

@@ -52,7 +52,7 @@ def in_zero_2(module, optimizer, **zero):
     return engine, engine.backward, lambda: engine.step()
 
 
-def _compare(cases):
+def compare_turns(cases):
     for wrap, options in cases:
         expected, _ = train(without_turns, wrap)
         actual, model = train(seqsync.torch.turns, wrap, **options)
