@@ -64,8 +64,12 @@ def compare_in_framework(cases):
     lines, runs = compare(2, cases)
     if cases[0][0] != "Trainer":  # Lightning runs its last batch inside the optimizer's step
         assert not any("sums the gradients of each turn" in line for line in lines)
-    for split, _, _ in runs:  # some calls of each run are whole
-        assert split["own tokens"] < 0.8 * split["tokens"]
+    # Validation may run whole. With a threshold, so may all batches but the longest.
+    own = [split["own tokens"] for split, _, _ in runs]
+    total = [split["tokens"] for split, _, _ in runs]
+    assert sum(own) < 0.8 * sum(total)
+    for (_, script), own_tokens, tokens in zip(cases, own, total, strict=True):
+        assert own_tokens < (0.8 if script.threshold == "0" else 1) * tokens, script
 
 
 @pytest.mark.parametrize(
