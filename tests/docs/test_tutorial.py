@@ -82,7 +82,7 @@ def test_the_changes_add_up_to_the_example():
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_script_prints_what_the_page_shows(tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # The page shows the output of CPUs.
     subprocess.run([sys.executable, __file__, tmp_path], check=True, timeout=600)

@@ -46,13 +46,22 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "xdist_group: run by one worker, if xdist is in use")
 
 
-@pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
+def _mark_named_case(item):
+    """`@pytest.mark.cases(prerelease=["4"])` marks the test's case with that id."""
+    for mark in item.iter_markers("cases"):
+        for name, ids in mark.kwargs.items():
+            if item.callspec.id in ids:
+                item.add_marker(name)
+
+
+@pytest.hookimpl(tryfirst=True)  # before xdist reads the groups, and -m the markers
 def pytest_collection_modifyitems(items):
     """Slow tests go first, so that xdist's workers end at about the same time. One worker runs all
     tests on mock GPUs, whose server is slow to start."""
     for item in items:
         if "gpus" in item.fixturenames:
             item.add_marker(pytest.mark.xdist_group("gpus"))
+        _mark_named_case(item)
     items.sort(key=lambda item: not item.get_closest_marker("slow"))
 
 

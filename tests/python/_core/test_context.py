@@ -63,7 +63,7 @@ def attention_with_every_mask(split):
     [
         (1, 1, "auto", 0),
         pytest.param(2, 3, "heads", 0, marks=pytest.mark.oldest),
-        pytest.param(3, 5, "queries", 0, marks=pytest.mark.thorough),
+        pytest.param(3, 5, "queries", 0, marks=pytest.mark.prerelease),
         (2, 3, "auto", 1),
     ],
 )
@@ -130,7 +130,7 @@ def video_layers():
         assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("staging", [pytest.param(0, marks=pytest.mark.oldest), 1])
 def test_cross_attention_halo_and_temporal_switch(ranks, staging):
     ranks(video_layers, nodes=2, workers=3, env={"SEQSYNC_STAGING": str(staging)})
@@ -164,7 +164,7 @@ def changing_graphs():
     assert_close(grad, torch.autograd.grad(expected, reference.qkv.weight)[0])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_graph_may_change_between_steps(ranks):
     ranks(changing_graphs, nodes=2, workers=3)
@@ -183,7 +183,7 @@ def overlapping_buckets():
     assert len(sent) >= 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_buckets_leave_during_the_backward_pass(ranks):
     ranks(overlapping_buckets)
 
@@ -257,7 +257,7 @@ def guide():
     return names["loss"].item(), gradient(names["model"]).tolist()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_guide_gives_the_same_loss_and_gradients_on_one_and_three_ranks(ranks):
     for three, one in zip(ranks(guide, workers=3)[0], ranks(guide, workers=1)[0], strict=True):
         assert_close(torch.tensor(three), torch.tensor(one))

@@ -22,7 +22,7 @@ from seqsync.torch._plan.indices import Ranges
 CPU = torch.device("cpu")
 
 
-@pytest.mark.parametrize("many", [128, pytest.param(512, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("many", [128, pytest.param(512, marks=pytest.mark.prerelease)])
 def test_the_memory_of_a_rank_does_not_grow_with_the_nodes(many):
     assert peak_bytes(many) == pytest.approx(peak_bytes(64), rel=0.02)
 
@@ -147,7 +147,7 @@ def layers(device="cpu", dtype=torch.float32, tolerance=1e-5):
     return rounds
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_layers_in_several_rounds_have_the_numbers_of_one_process(ranks):
     for rounds in ranks(layers, nodes=5, workers=5):
@@ -159,7 +159,7 @@ def smallest_rounds(*arguments):
         random_layers(*arguments)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_random_layers_in_rounds_between_head_groups(ranks):
     ranks(smallest_rounds, 28, nodes=3, workers=6)
 
@@ -221,7 +221,7 @@ def dropout():
         assert_close(x, y)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_dropout_is_staged_instead(ranks):
     ranks(dropout, nodes=4, workers=4)
 
@@ -240,6 +240,6 @@ def on_gpus():
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_rounds_on_gpus_have_no_race_and_no_host_wait(gpus):
     gpus(on_gpus, nodes=5, workers=5)

@@ -55,7 +55,7 @@ def out_of_memory():
     assert not [name for name in os.environ if name.endswith("ALLOC_CONF")]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_all_ranks_hear_of_fragmentation_only_if_there_is_some(gpus):
     gpus(out_of_memory, env=WITHOUT_VALUES)
 

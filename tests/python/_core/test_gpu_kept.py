@@ -38,6 +38,6 @@ def on_gpus():
         assert all(map(torch.equal, actual, expected)), case
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_kernels_of_gpus_with_dropout(gpus):
     gpus(on_gpus)

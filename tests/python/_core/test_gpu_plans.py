@@ -102,7 +102,7 @@ def named_for_packs():
                 assert counts["cudnn"] and not counts["cudnn_plans"], (split, causal, other)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_cudnn_stays_for_packs_if_it_is_named_and_gets_rounded_sizes(gpus):
     gpus(named_for_packs)
 
@@ -128,7 +128,7 @@ def long_sequences():
     assert [run(600_001), run(600_777)] == [(2, {"cudnn"})] * 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_cudnn_runs_where_its_speed_pays_for_its_plans(gpus):
     gpus(long_sequences, env=mock_gpu.settings(without_values=1))
 
@@ -214,7 +214,7 @@ def changing_lengths():
         assert torch.backends.cuda.cudnn_sdp_enabled()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_self_and_cross_attention_of_changing_lengths_build_no_plans(gpus):
     gpus(changing_lengths)
 
@@ -229,7 +229,7 @@ def named_for_script():
         assert reported(model) == [(names.CUDNN, 2)]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_scripts_call_keeps_cudnn_if_it_is_named(gpus):
     gpus(named_for_script)
 
@@ -257,7 +257,7 @@ def recomputations(split):
         assert_same_step(model, reference, loss, *batch)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("split", ["heads", "keys"])
 def test_a_recomputation_takes_the_kernel_of_its_forward_pass(gpus, split):
     gpus(recomputations, split)
@@ -291,6 +291,6 @@ def with_dropout():
         assert [*kernels_of_steps([64, 200])] == [{"cudnn"}] * 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_with_dropout_the_kernel_does_not_depend_on_earlier_steps(gpus):
     gpus(with_dropout)

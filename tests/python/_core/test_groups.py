@@ -60,7 +60,7 @@ def own_loop(cp_size):
         assert_same_gradients(m, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.parametrize(
     "nodes, cp_size",
@@ -103,7 +103,7 @@ def overlap():
     assert_same_gradients(layer, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_buckets_overlap_and_groups_serve_per_rank_batches_and_the_explicit_api(ranks):
     ranks(overlap, workers=4)
 
@@ -124,6 +124,7 @@ def unequal_passes():
             sum(checkpoint(layer, x, use_reentrant=True).sum() for _ in calls).backward()
 
 
+@pytest.mark.prerelease
 def test_a_group_may_run_unsplit_but_not_make_more_backward_passes(ranks):
     ranks(unequal_passes, workers=4)
 
@@ -152,7 +153,7 @@ def other_owners(folder):
             assert_close(p.grad.full_tensor(), q.grad)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.7", "FSDP2 on CPUs")
 def test_groups_in_ddp_fsdp2_and_hsdp(ranks, tmp_path):
     ranks(other_owners, tmp_path, workers=4)
@@ -192,7 +193,7 @@ def mistakes():
     assert rank() == 3 or "rank 3: ValueError" in str(caught.value)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_mistakes_are_named_by_the_ranks_of_the_whole_run(ranks):
     ranks(mistakes, workers=4)
 
@@ -210,6 +211,7 @@ def shown(barrier):
     return stem, *results
 
 
+@pytest.mark.prerelease
 def test_seqctl_shows_the_groups_of_a_model_together(ranks):
     barrier = torch.multiprocessing.get_context("fork").Barrier(4)
     stem, names, table, listed = ranks(shown, barrier, workers=4)[0]
@@ -229,6 +231,6 @@ def many_jobs():
     return sum(job["state"] == "running" for job in json.loads(seqctl("--json", "jobs"))["jobs"])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_user_may_have_the_jobs_of_128_groups(ranks):
     assert ranks(many_jobs, nodes=2, workers=2) == [387, 387]

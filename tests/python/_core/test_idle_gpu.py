@@ -73,11 +73,11 @@ def compiled_layers():
     assert not steps
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_step_that_is_bound_by_the_host_warns_once(gpus):
     gpus(only_a_slow_host_warns, workers=2, env=PROMPT_GPU)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_compiled_layers_get_no_advice_to_compile(gpus):
     gpus(compiled_layers, workers=1, env=PROMPT_GPU)

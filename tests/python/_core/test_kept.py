@@ -206,13 +206,13 @@ def test_the_backward_pass_runs_no_forward_kernel(ranks):
     ranks(each_site)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("options", SITES, ids=["daemon", "keys", "heads"])
 def test_nesting_offloading_dropout_padding_and_policies(ranks, options):
     ranks(all_cases, options)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("workers", [1, 3])
 def test_one_rank_and_more_ranks_than_heads(ranks, workers):
     ranks(each_site, workers=workers)
@@ -240,7 +240,7 @@ def what_cannot_be_kept():
         model(x, run=other_calls).backward()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_what_cannot_be_kept_warns_or_raises(ranks):
     ranks(what_cannot_be_kept)
 
@@ -256,7 +256,7 @@ def compiled():
         assert step(model, reference, run, x, context) == 0
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.12", "a compiled split layer")
 def test_compiled_layers(ranks):
     ranks(compiled)

@@ -59,7 +59,7 @@ def skips_batches(transport):
     assert_same_weights(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("transport, nodes, workers", [("daemon", 2, 3), ("device", 1, 2)])
 def test_all_ranks_skip_the_batch(ranks, transport, nodes, workers):
     ranks(skips_batches, transport, nodes=nodes, workers=workers)
@@ -89,7 +89,7 @@ def shrinks_the_batch(folder):
     return run()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_accelerate_finds_one_batch_size(ranks, tmp_path):
     assert ranks(shrinks_the_batch, tmp_path) == [2, 2]
 
@@ -169,7 +169,7 @@ def out_of_step(folder):
     assert_only_rank_1_matches(between_calls)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_no_handler_matches_where_ranks_would_be_out_of_step(ranks, tmp_path):
     ranks(out_of_step, tmp_path)
 
@@ -179,6 +179,6 @@ def with_groups():
     assert_only_rank_1_matches(lambda: fails_in_a_layer(model))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_no_handler_matches_with_other_groups(ranks):
     ranks(with_groups, workers=4)

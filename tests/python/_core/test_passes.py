@@ -123,7 +123,7 @@ def explicit(paths):
         model.context.close()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_explicit_steps_in_any_order(ranks):
     ranks(explicit, ["keys", "heads", "queries", "staged"], nodes=2, workers=3)
@@ -246,7 +246,7 @@ def parallelized():
     assert_close(*grads[-2:])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_model_calls_in_any_order(ranks):
@@ -265,6 +265,7 @@ def many_calls():
     assert_close(x.grad, torch.autograd.grad(Whole([4]).attention(x, x, x).mean(), x)[0])
 
 
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_more_calls_in_a_step_than_a_job_has_layers(ranks):
     ranks(many_calls)
@@ -329,7 +330,7 @@ def memory():
     return sizes
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_keys_are_freed_and_nothing_leaks(ranks):
     print("shared bytes with 4 and 32 layers:", ranks(memory, nodes=2, workers=2)[0])

@@ -123,7 +123,7 @@ def _training():
     assert "a seed for each rank" in str(warning.message)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("verify", ["0", "1"])
 def test_the_ranks_train_on_the_values_of_the_first(ranks, verify):
     ranks(_training, workers=3, env={"SEQSYNC_VERIFY": verify})
@@ -142,7 +142,7 @@ def _own_targets():
     assert_same_gradients(model, reference, 3e-3)  # the size of the targets' errors
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_target_that_is_no_input_keeps_its_rounding(ranks):
     ranks(_own_targets)
 
@@ -172,7 +172,7 @@ def _kinds_and_errors():
         assert torch.equal(extra, before)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_any_tensor_is_overwritten_unless_it_really_differs(ranks):
     ranks(_kinds_and_errors, workers=3)
 
@@ -211,6 +211,6 @@ def _sampling():
         model(image + 3e-3 * torch.randn(image.shape, generator=own)).sum().backward()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_difference_that_is_fed_back_is_an_error(ranks):
     ranks(_sampling, workers=3)

@@ -101,7 +101,7 @@ def every_operator():
     noise(LARGE)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_every_random_operator_is_refused(gpus):
     gpus(every_operator, env=UNLIKE)
 
@@ -153,13 +153,13 @@ def large_dropout():
     return noise(ALIKE).sum().item()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_each_rank_draws_its_part_of_a_large_dropout_mask(gpus):
     first, second = gpus(large_dropout, env=UNLIKE)
     assert first == second, "the ranks' generators are out of step"
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("script", [one_batch, moved_later, copied, without_gradients])
 def test_a_script_with_one_batch_shares_all_its_draws(gpus, script):
     gpus(script, env=UNLIKE)
@@ -178,7 +178,7 @@ def compiled():
         with_noise(torch.ones(LARGE, device="cuda"))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_so_does_compiled_code_that_calls_pytorchs_kernels(gpus):
     gpus(compiled, env=UNLIKE)
 
@@ -195,7 +195,7 @@ def own_batches(kind):
         model(x)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("kind", [True, "separate"])
 def test_ranks_with_their_own_batches_share_only_the_draws_of_a_call(gpus, kind):
     gpus(own_batches, kind, env=UNLIKE)
@@ -211,7 +211,7 @@ def large_draws():
     torch.testing.assert_close(*outputs)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_groups_of_equal_gpus_draw_what_they_like(gpus):
     in_pairs = [UNLIKE[0], UNLIKE[0], UNLIKE[1], UNLIKE[1]]
     gpus(large_draws, workers=4, env=in_pairs)

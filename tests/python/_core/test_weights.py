@@ -100,7 +100,7 @@ def one_rank_swaps(options):
                 assert_close(model(batch()), reference(batch()))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("options", [{}, {"per_rank_batches": "separate"}], ids=str)
 def test_a_swap_on_one_rank_is_named_before_the_next_call(ranks, options):
     ranks(one_rank_swaps, options)
@@ -162,7 +162,7 @@ def groups_swap():
         train(model)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_groups_keep_their_own_frozen_weights(ranks):
     ranks(groups_swap, workers=4)
 
@@ -181,7 +181,7 @@ def added_later():
         assert model.base.weight.equal(first.base.weight.repeat(2, 1))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_new_and_trainable_parameters_come_from_rank_0(ranks):
     ranks(added_later)
 
@@ -218,7 +218,7 @@ def swapping_in_a_thread():
             train(model)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_swap_that_another_thread_has_yet_to_finish_is_no_mismatch(ranks):
     ranks(swapping_in_a_thread)
 
@@ -239,7 +239,7 @@ def generating():
             generate(max_new_tokens=1)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_generate_compares_the_weights_once(ranks):
     ranks(generating)
 
@@ -276,7 +276,7 @@ def markers():
         train(model)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_parameters_that_are_marked_as_differing_are_refused(ranks):
     ranks(markers)
 
@@ -336,7 +336,7 @@ def drift():
             run(update)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_stochastic_rounding_is_told_apart_from_other_drift(ranks):
     ranks(drift)
 
@@ -354,7 +354,7 @@ def sharded_when_loaded(folder):
     assert seqsync.torch.explain(model).split_share > 0.9
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("transformers", "5.20", "FSDP2 in from_pretrained")
 def test_a_model_that_from_pretrained_has_sharded(ranks, tmp_path):
     tiny().save_pretrained(tmp_path / "model")

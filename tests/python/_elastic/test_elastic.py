@@ -237,7 +237,7 @@ def train(pipe, kind, min_ranks, faults=None, fresh=False, checkpoint=None):
     return losses, sizes, digest.hexdigest()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("kind", ["gpt2", "bfloat16"])
 @pytest.mark.slow
 def test_a_fixed_layout_keeps_all_bits(workers, kind):
@@ -254,7 +254,7 @@ def test_a_fixed_layout_keeps_all_bits(workers, kind):
     assert min(results[0][0]) == 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("kind", ["llama", "float32"])
 @pytest.mark.slow
 def test_shrinking_and_growing_keeps_the_losses(workers, kind):
@@ -271,7 +271,7 @@ def test_shrinking_and_growing_keeps_the_losses(workers, kind):
     assert len({result[2] for result in results}) == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_the_checkpoint_applies_if_the_last_state_is_lost(workers, tmp_path):
     workers.size, checkpoint = 2, tmp_path / "state.pt"
@@ -319,7 +319,7 @@ def epochs(pipe, die_at, final):
     return losses, group["lr"], [p.tolist() for p in model.parameters()]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_a_replacement_catches_up_across_loops(workers, tmp_path):
     final = tmp_path / "final"
@@ -396,7 +396,7 @@ def draw_batches(pipe, die_at):
     return loader.state["drawn"], int(loader.state["position"])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_loader_is_rewound_with_a_repeated_step(workers):
     for seat in range(3):
         workers.start(seat, draw_batches, 2 if seat == 1 else None)
@@ -419,7 +419,7 @@ def fail_after_each_commit(pipe):
         next(Elastic(context).steps(1, passes))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_step_that_always_fails_ends_the_job(workers):
     workers.size = 1
     workers.run(fail_after_each_commit)
@@ -434,7 +434,7 @@ def wait_alone(pipe):
         signal.setitimer(signal.ITIMER_REAL, 0.3)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_ctrl_c_interrupts_a_worker_below_the_minimum(workers):
     workers.size = 2
     for seat in 0, 1:
@@ -448,7 +448,7 @@ def raise_on_one_rank(pipe):
         pass
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_exception_ends_the_job(workers):
     for seat in range(3):
         workers.start(seat, raise_on_one_rank)
@@ -514,7 +514,7 @@ def without_a_daemon(pipe):
         next(Elastic(Context(Model(), min_ranks=1)).steps(1, print))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_what_cannot_recover_is_refused(workers):
     workers.run(without_a_daemon)
     workers.size = 1
@@ -528,7 +528,7 @@ def example(pipe, *arguments):
     return result["elastic"].step, result.get("step")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_example_resumes_from_its_checkpoint(workers, tmp_path):
     arguments = "--steps", 2, "--checkpoint", tmp_path / "new" / "state.pt"
     assert workers.run(example, *arguments) == [(3, 1)] * 3

@@ -10,7 +10,7 @@ import seqsync
 from seqsync.torch import check, parallelize, rank, verify
 from seqsync.torch._core.step import Step
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.prerelease
 
 
 def passes(fault=0.0, cases=()):

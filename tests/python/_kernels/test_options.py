@@ -110,7 +110,8 @@ def options_on_every_path():
 
 
 @pytest.mark.parametrize(
-    "nodes, workers", [(1, 1), pytest.param(2, 3, marks=[pytest.mark.oldest, pytest.mark.thorough])]
+    "nodes, workers",
+    [(1, 1), pytest.param(2, 3, marks=[pytest.mark.oldest, pytest.mark.prerelease])],
 )
 def test_options_on_every_path(ranks, nodes, workers):
     ranks(options_on_every_path, nodes=nodes, workers=workers)
@@ -163,7 +164,7 @@ def error_ratios(tokens=512):
 
 
 @pytest.mark.parametrize(
-    "nodes, workers", [(1, 1), (2, 3), pytest.param(3, 8, marks=pytest.mark.thorough)]
+    "nodes, workers", [(1, 1), (2, 3), pytest.param(3, 8, marks=pytest.mark.prerelease)]
 )
 @pytest.mark.slow
 def test_16_bit_error_is_near_that_of_pytorch(ranks, nodes, workers):
@@ -187,6 +188,6 @@ def threads():
         context.close()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_two_threads_give_the_bits_of_one(ranks):
     ranks(threads, nodes=2, workers=2)

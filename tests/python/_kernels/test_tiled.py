@@ -44,7 +44,7 @@ def all_cases():
     return check.check(torch.device("cpu"))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_every_mask_and_dtype_equals_one_process(ranks):
@@ -57,7 +57,7 @@ def check_with_a_wrong_mask():
     return check.check(torch.device("cpu"))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_check_notices_a_wrong_kernel(ranks):
     assert not any(ranks(check_with_a_wrong_mask, env={"SEQSYNC_STAGING": "1"}))
 
@@ -72,7 +72,7 @@ def beyond_the_memory():
         return error.code
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_keys_are_streamed_only_to_a_kernel_that_can_take_them(ranks, monkeypatch):
     monkeypatch.setenv("SEQSYNC_ARENA_LIMIT", "80M")  # streamed K/V need 48M, all K/V 128M
     for env in {}, {"SEQSYNC_KERNELS": "torch"}:
@@ -112,7 +112,7 @@ def kernels(flags):
     return used
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "flags, takes_torch",
     [("amx_bf16", True), ("avx512_bf16", True), ("AuthenticAMD avx512_bf16", False), ("", False)],

@@ -104,6 +104,7 @@ def checkpoints():
         assert explain(other).split_share == 1
 
 
+@pytest.mark.cases(prerelease=["3-0"])
 @pytest.mark.oldest
 @pytest.mark.parametrize("workers, staging", [(1, "0"), (3, "0"), (2, "1")])
 def test_checkpoints_copies_and_the_accelerator_path(ranks, workers, staging):
@@ -121,7 +122,7 @@ def autocast():
     assert errors[0][0] <= 1.25 * errors[1][0] and errors[0][1] == errors[1][1], errors
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_autocast(ranks):
     ranks(autocast)
 
@@ -140,7 +141,7 @@ def per_rank_batches():
         layer(torch.randn(40, 2, 4))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_per_rank_batches(ranks):
     ranks(per_rank_batches)
 
@@ -154,7 +155,7 @@ def compiled():
             assert explain(model).split_share == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_torch_compile(ranks):
@@ -178,7 +179,7 @@ def fsdp():
     assert len(explain(model).gathers) == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.7", 'the backend "seqsync"')
 def test_fsdp2(ranks):
     ranks(fsdp)
@@ -197,7 +198,7 @@ def elastic():
         reference.zero_grad()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_elastic_job(ranks):
     ranks(elastic)
 
@@ -301,7 +302,7 @@ def reports():
     assert (operator, size) == ("lstm", 64 * 8 * 4) and f"lstm at {source}" in str(report)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_call_that_splits_little_warns_once_and_explain_says_why(ranks):
     ranks(reports)
 
@@ -314,7 +315,7 @@ def outside_parameters():
         model({"x": torch.randn(1, 40, 4)})
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_head_that_differs_between_ranks_is_refused(ranks):
     ranks(outside_parameters)
 
@@ -394,6 +395,6 @@ def scripts_and_transforms():
         assert_close(*(torch.func.jvp(m, (x,), (x,))[1] for m in (model, reference)))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_torchscript_and_torch_func(ranks):
     ranks(scripts_and_transforms)

@@ -124,7 +124,7 @@ def compiled_calls():
     assert not can_count(model)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_call_shows_whether_it_runs_compiled_code(ranks):
     ranks(compiled_calls, workers=1)
 
@@ -168,6 +168,6 @@ def plans():
     runtime.group.transport.barrier()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_all_nodes_plan_the_same_groups_and_seqctl_shows_them(ranks):
     ranks(plans, nodes=2, workers=4)

@@ -30,12 +30,13 @@ def check(ranks, names, nodes, workers, padded=False):
     assert not problems, "\n".join(problems)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes, workers", CASES)
 def test_models_are_right_and_split(ranks, nodes, workers):
     check(ranks, CASES[nodes, workers].split(), nodes, workers)
 
 
+@pytest.mark.prerelease
 def test_padded_batches(ranks):
     check(ranks, ["llama", "lfm2", "bart:seq2seq"], 1, 2, padded=True)

@@ -23,7 +23,7 @@ from seqsync.torch._internals import private_names
 from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.tensor import is_split
 
-pytestmark = [pytest.mark.thorough, needs("torch", "2.16", "sharing graphs between layers")]
+pytestmark = [pytest.mark.prerelease, needs("torch", "2.16", "sharing graphs between layers")]
 
 
 class Backend:

@@ -15,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 
 from seqsync.torch import explain
 
-pytestmark = [pytest.mark.thorough, needs("torch", "2.16", "sharing graphs between layers")]
+pytestmark = [pytest.mark.prerelease, needs("torch", "2.16", "sharing graphs between layers")]
 
 
 class Layer(nn.Module):

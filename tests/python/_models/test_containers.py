@@ -201,7 +201,7 @@ def _divided():
     assert "differ in batch.caption" in said and "look into the output, a list_iterator" in said
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_per_rank_batches_in_any_container_are_joined_and_divided(ranks):
     ranks(_divided)
 
@@ -216,7 +216,7 @@ def _block_mask():
         model(torch.randn(1, 64, 8), mask)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.5", "flex attention")
 def test_a_block_mask_of_one_rank_is_named(ranks):
     ranks(_block_mask)
@@ -260,7 +260,7 @@ def _options():
         model(x, data_set)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_other_values_are_compared_or_named(ranks):
     ranks(_options)
 
@@ -290,6 +290,6 @@ def _identities():
     assert_close(seqsync.torch.whole(cache.x), expected.x)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_object_stays_itself_and_a_cache_stays_sharded(ranks):
     ranks(_identities)

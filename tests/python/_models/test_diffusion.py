@@ -72,11 +72,12 @@ def training(build):
     return worst
 
 
+@pytest.mark.cases(prerelease=["ltx-1-2"])
 @pytest.mark.parametrize(
     "build, nodes, workers",
     [
         pytest.param(wan, 2, 3, marks=pytest.mark.oldest),
-        pytest.param(flux, 3, 4, marks=[pytest.mark.oldest, pytest.mark.thorough]),
+        pytest.param(flux, 3, 4, marks=[pytest.mark.oldest, pytest.mark.prerelease]),
         pytest.param(ltx, 1, 2, marks=pytest.mark.oldest),
     ],
 )
@@ -95,7 +96,7 @@ def key_padding_and_control_net():
         assert [x.operator for x in seqsync.torch.explain(model).gathers] == ["the output sample"]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_key_padding_mask_and_residuals_are_planned(ranks):
     ranks(key_padding_and_control_net)
 
@@ -114,7 +115,7 @@ def first_block_cache():
     assert_close(*torch.stack(results).chunk(2))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("diffusers", "0.36", "the first-block cache of Flux")
 def test_a_cache_across_calls(ranks):
     ranks(first_block_cache)
@@ -128,7 +129,7 @@ def image_to_video():
         compare(model, reference, inputs(1, 4, 5) | {"timestep": timestep})
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_timestep_for_each_token(ranks):
     ranks(image_to_video)
 
@@ -177,7 +178,7 @@ def masked_and_checkpointed():
     assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_recomputation_is_split_where_all_attention_has_a_mask(ranks):
     ranks(masked_and_checkpointed)
 
@@ -203,7 +204,7 @@ def attention_dropout():
     return results[0].tolist()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("diffusers", "0.36", "a processor of one's own")
 @pytest.mark.slow
 def test_attention_dropout_is_the_same_on_any_ranks(ranks):
@@ -224,7 +225,7 @@ def per_rank_batches():
         model(**inputs(1, 3 + rank, 5))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_per_rank_batches(ranks):
     ranks(per_rank_batches)
 
@@ -241,6 +242,6 @@ def mixing():
     compare(*pair(model), inputs(1, 4, 7))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_layer_that_mixes_tokens_outside_attention(ranks):
     ranks(mixing)

@@ -75,6 +75,7 @@ def mixing_that_starts_later():
                 m.zero_grad()
 
 
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_layers_that_mix_tokens_get_their_padding(ranks):
     ranks(mixing_that_starts_later, workers=3)
@@ -101,7 +102,7 @@ def former_refusals():
     both(*pair(eager), weights)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_what_the_planned_layout_cannot_serve_takes_the_general_path(ranks):
     ranks(former_refusals)
 
@@ -136,7 +137,7 @@ def composite_models():
     assert rows == [50]  # one call, on this rank's tokens
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_models_of_several_parts(ranks):
     ranks(composite_models)
 
@@ -176,7 +177,7 @@ def flash_attention():
     compare(model, reference, batch | {"cu_seq_lens_q": bounds, "cu_seq_lens_k": bounds})
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_arguments_of_flash_attention_are_planned(ranks):
     ranks(flash_attention)
 
@@ -238,7 +239,7 @@ def hooks():
             assert_close(outputs[0].hidden_states[i].sin(), outputs[1].hidden_states[i].sin())
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("transformers", "5.0", "a layer that returns a tensor")
 def test_hooks_and_hidden_states_have_the_values_and_gradients_of_one_process(ranks):
     ranks(hooks, workers=3)
@@ -309,7 +310,7 @@ def wrappers():
             assert_close(model(**batch, use_cache=True), reference(**batch))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_wrapper_gets_the_logits_of_a_causal_model_without_padding(ranks):
     ranks(wrappers)
 
@@ -339,7 +340,7 @@ def hooks_read_padding():
     both(model, reference, kept_by_a_hook)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_hook_that_reads_padding_gets_it(ranks):
     ranks(hooks_read_padding)
 
@@ -362,7 +363,7 @@ def large_buffers():
         both(*pair(Queue(in_place)), lambda m: m(**batch))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_wrapper_that_reads_padding_changes_its_buffer_once(ranks):
     ranks(large_buffers)
 
@@ -385,7 +386,7 @@ def streams_that_differ():
     assert [a == b for a, b in zip(*after, strict=True)] == [rank() == 0] * 3
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_ranks_with_their_own_streams_draw_the_numbers_of_rank_0(ranks):
     ranks(streams_that_differ)
 
@@ -398,7 +399,7 @@ def activation_over_tokens():
     compare(model, reference, text(1, 100))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_activation_function_may_mix_tokens(ranks):
     ranks(activation_over_tokens)
 
@@ -431,7 +432,7 @@ def direct_calls():
         assert_close(alone(batch["input_ids"])[0], reference.model(batch["input_ids"])[0])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_submodules_and_a_replaced_forward_are_split(ranks):
     ranks(direct_calls)
 
@@ -459,6 +460,6 @@ def three_axes():
     assert_close(own.hidden_states[1].grad, outputs[rank()].hidden_states[1].grad)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_per_rank_batches_with_positions_along_three_axes_and_large_logits(ranks):
     ranks(three_axes)

@@ -19,7 +19,7 @@ import seqsync.torch
 from seqsync.torch import explain, parallelize, register_rule
 
 pytestmark = [
-    pytest.mark.thorough,
+    pytest.mark.prerelease,
     needs("torch", "2.16", "the tested expert parallelism"),
     needs("transformers", "5.27", "expert parallelism by all-to-all"),
 ]

@@ -75,7 +75,7 @@ def well_split():
 
 
 @counts_activations
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_share_of_activations_is_the_measured_one(ranks):
     ranks(well_split)
 
@@ -111,7 +111,7 @@ def masks_and_dropout():
         check_estimate(Attention(16, 48), lambda model, options=options: model(x, *options).sum())
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @counts_activations
 @pytest.mark.parametrize("workers", [2, 4])
 def test_the_share_is_close_with_masks_and_attention_dropout(ranks, workers):
@@ -136,7 +136,7 @@ def library_attention():
 
 
 @counts_activations
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("workers", [2, 4])
 def test_the_share_is_close_for_the_attention_of_transformers(ranks, workers):
     tiny(), tiny("bloom")  # their imports, once for all ranks
@@ -166,7 +166,7 @@ def badly_split():
 
 
 @counts_activations
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_step_that_saves_little_memory_warns_once(ranks):
     ranks(badly_split)
 
@@ -188,7 +188,7 @@ def undisturbed():
         loss.backward()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_counting_leaves_offloading_and_version_checks_alone(ranks):
     ranks(undisturbed)
 
@@ -224,7 +224,7 @@ def kept_attention():
         assert shares[1] - shares[0] == added == report.kept_attention_share
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @counts_activations
 def test_the_share_includes_kept_attention(ranks):
     ranks(kept_attention)
@@ -288,7 +288,7 @@ def kernels():
         assert "of the FLOPs were split" not in str(report)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_kernels_on_gathered_operands_are_listed(ranks):
     ranks(kernels)
 
@@ -327,7 +327,7 @@ def repeated_calls():
     assert counted == [True, True, False, True, False, True]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_unsplit_calls_are_counted_only_in_measured_steps_and_at_new_sizes(ranks):
     ranks(repeated_calls, workers=1)
 
@@ -341,12 +341,12 @@ def exported():
         assert torch.equal(program.module()(x), model(x))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.12", "this export")
 def test_a_call_with_symbolic_sizes_is_not_counted(ranks):
     ranks(exported, workers=1)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_unsplit_calls_and_single_layers_are_in_the_report(ranks):
     ranks(direct_calls)

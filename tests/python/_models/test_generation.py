@@ -43,7 +43,7 @@ def greedy():
         assert share(model.generate(**prompt(), **OPTIONS).past_key_values) == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_greedy_search_and_later_turns_shard_the_cache(ranks):
     ranks(greedy)
 
@@ -52,7 +52,7 @@ def architecture(kind, attention):
     converse(*models(kind, attention), prompt(2, left=(70,)))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("kind", "attention"),
     [
@@ -96,7 +96,7 @@ def sampling_and_stopping():
     assert len(stopped.logits) == 3
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_ranks_draw_the_same_tokens_and_stop_together(ranks):
     ranks(sampling_and_stopping)
 
@@ -113,7 +113,7 @@ def in_a_thread():
     assert share(actual.past_key_values) < 0.6
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_streaming_thread_must_enter_the_block_itself(ranks):
     ranks(in_a_thread)
 
@@ -128,7 +128,7 @@ def alone():
         model(**batch)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_rank_that_generates_alone_in_the_block_gets_the_remedy(ranks):
     ranks(alone)
 
@@ -173,7 +173,7 @@ def own_loop():
             )
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_decoding_loop_may_edit_copy_and_keep_its_cache(ranks):
     ranks(own_loop)
 
@@ -194,7 +194,7 @@ def long_turn():
         converse(model, reference, prompt(2, left=(70,)), turns=[120])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_long_second_turn_builds_no_whole_mask(ranks):
     ranks(long_turn)
 
@@ -213,7 +213,7 @@ def compiled_and_autocast():
     converse(model, reference, prompt())
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.6", "torch.compiler.set_stance")
 def test_autocast_and_compiled_layers(ranks):
     ranks(compiled_and_autocast)
@@ -237,7 +237,7 @@ def freed_shards():
         assert [shard() for shard in shards] == [None] * 8
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_rank_keeps_no_earlier_shards(ranks):
     ranks(freed_shards)
 
@@ -272,7 +272,7 @@ def whole_caches():
             compare(*pair(model.eval()), prompt(tokens=80))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_other_caches_and_searches_are_right_and_warn(ranks):
     other_models()  # the ranks inherit the imports
     ranks(whole_caches)
@@ -295,7 +295,7 @@ def adapters():
     assert share(cache) < 0.6
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_peft(ranks):
     importlib.import_module("peft")
     ranks(adapters)
@@ -310,7 +310,7 @@ def groups(transport):
         model(**text(1, 40)).loss.backward()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("transport", ["device", "daemon"])
 def test_each_group_generates_from_its_own_prompts(ranks, transport):
     ranks(groups, transport, workers=4)

@@ -78,7 +78,7 @@ def on_modules():
         assert actual.sums == pytest.approx(expected.sums, rel=1e-4)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_module_as_a_hook_runs_once_and_sees_the_padding(ranks):
     ranks(on_modules)
 
@@ -99,6 +99,6 @@ def installed_by_libraries(folder):
     assert hooks.count_hooks(model, with_parameters=True) == {}
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_hooks_that_libraries_install_cost_nothing(ranks, tmp_path):
     ranks(installed_by_libraries, tmp_path)

@@ -61,7 +61,7 @@ def large_logits():
         assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_rank_0_reads_256_mib_of_logits_after_a_common_loss(ranks):
     ranks(large_logits)
 
@@ -141,7 +141,7 @@ def lone_uses():
 
 
 @pytest.mark.oldest
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_lone_uses_of_masked_lm_logits_have_the_values_of_one_process(ranks):
     ranks(lone_uses, nodes=2, workers=3)
 
@@ -165,7 +165,7 @@ def own_losses():
         assert_close(logits.amax(-1), reference(ids[:1]).logits.amax(-1))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_each_rank_may_use_its_own_samples(ranks):
     ranks(own_losses)
 
@@ -198,7 +198,7 @@ def hidden_states():
         assert_close(model.norm, reference.norm)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_rank_0_logs_the_hidden_states_of_a_wrapper(ranks):
     ranks(hidden_states)
 
@@ -220,7 +220,7 @@ def common_uses():
     assert type(model(ids).logits.detach().cpu()) is torch.Tensor
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_common_uses_gather_and_keep_nothing_but_for_cpu(ranks):
     ranks(common_uses)
 
@@ -254,7 +254,7 @@ def others_elsewhere(backend, folder):
     assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("backend", ["gloo", "seqsync"])
 def test_the_others_may_wait_in_ddp_another_model_or_a_barrier(ranks, backend, tmp_path):
     ranks(others_elsewhere, backend, tmp_path)
@@ -275,7 +275,7 @@ def others_unseen(has_store, barrier):
         barrier.wait(120)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("has_store", [True, False])
 def test_ranks_that_wait_outside_pytorch_answer_through_the_store(ranks, has_store, tmp_path):
     barrier = multiprocessing.get_context("fork").Barrier(2)
@@ -292,7 +292,7 @@ def lone_backbone(folder):
     dist.barrier()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_a_lone_training_call_raises_while_the_others_wait_in_gloo(ranks, tmp_path):
     ranks(lone_backbone, tmp_path)
@@ -309,7 +309,7 @@ def lone_read_in_forward():
     return str(raised.value)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_lone_read_inside_forward_raises_with_the_remedy(ranks):
     assert "seqsync.torch.whole(x)" in ranks(lone_read_in_forward)[0]
 
@@ -363,7 +363,7 @@ def lone_hooks():
         model(**batch)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_hooks_on_one_rank_see_the_tensors_of_one_process(ranks):
     ranks(lone_hooks)
@@ -389,7 +389,7 @@ def elastic_body():
             assert_close(probs, expected.softmax(-1))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_body_of_an_elastic_loop_reads_large_results(ranks):
     ranks(elastic_body)
 
@@ -417,7 +417,7 @@ def derived_weights():
     assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_hook_on_a_tensor_that_comes_from_parameters_gets_the_whole_gradient(ranks):
     ranks(derived_weights)
 
@@ -430,6 +430,6 @@ def own_collective(folder):
         model(**text(1, 100))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_hook_that_adds_up_shards_by_itself_draws_a_warning(ranks, tmp_path):
     ranks(own_collective, tmp_path)

@@ -54,6 +54,7 @@ def verified():
             verify(parallelize(Frozen(reentrant)), step)
 
 
+@pytest.mark.prerelease
 def test_verify_compares_its_gradients_and_leaves_none(ranks):
     ranks(verified)
 
@@ -77,6 +78,7 @@ def first_calls():
         assert_same_gradients(lora, expected)
 
 
+@pytest.mark.prerelease
 def test_the_variable_checks_the_first_call_that_builds_a_graph(ranks):
     ranks(first_calls, env={"SEQSYNC_VERIFY": "1"})
 
@@ -154,7 +156,7 @@ def quantized():
     assert torch.equal(layer.packed.integers, before)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_verify_takes_float8_and_quantized_weights(ranks):
     ranks(quantized)
 
@@ -173,7 +175,7 @@ def tf32(is_newer_setting):
     assert "and 2 gradients" in verify(parallelize(model), step)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("is_newer_setting", [False, True])
 def test_verify_reads_both_settings_of_tf32(ranks, is_newer_setting):
     ranks(tf32, is_newer_setting)

@@ -108,7 +108,7 @@ def refused_cases():
             compare(body, pattern=pattern)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_what_would_differ_between_the_ranks_is_refused(ranks):
     ranks(refused_cases)
 
@@ -125,6 +125,6 @@ def own_configs():
         assert parallelize(model) is model
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_config_of_the_script_says_nothing_of_other_parallelism(ranks):
     ranks(own_configs)

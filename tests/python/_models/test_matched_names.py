@@ -100,7 +100,7 @@ def zero():
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.xdist_group("frameworks")
 def test_the_engine_and_the_parameters_of_deepspeed_are_recognized(launched):  # noqa: F811
     launched(zero, size=1)

@@ -196,7 +196,7 @@ def uses(padded):
         model.zero_grad(), reference.zero_grad()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.parametrize("padded", [False, True])
 def test_uses_of_logits_and_hidden_states_stay_sharded(ranks, padded):
@@ -223,7 +223,7 @@ def other_heads():
         assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_heads_with_soft_capping_a_bias_or_tied_weights(ranks):
     ranks(other_heads)
 
@@ -247,7 +247,7 @@ def later_logits(shards):
         assert_close(p.full_tensor() if shards else p, q)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "shards",
     [
@@ -316,7 +316,7 @@ def mixed_precision(per_rank):
     assert_close(logits, whole.chunk(2)[rank()] if per_rank else whole, 2e-2)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("per_rank", [False, True])
 def test_mixed_precision_leaves_the_logits_uncomputed(ranks, per_rank):
     ranks(mixed_precision, per_rank)
@@ -339,7 +339,7 @@ def unequal_batches():
     assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_per_rank_batches_embed_no_padding(ranks):
     ranks(unequal_batches, workers=3)
@@ -366,7 +366,7 @@ def nothing_moves():
         assert local_part(rotary[-1])[..., 0].numel() < 0.7 * 720
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_embeddings_are_computed_where_the_layers_need_them(ranks):
     ranks(nothing_moves)
@@ -382,7 +382,7 @@ def read_alone():
     assert local_part(model(large).last_hidden_state).nbytes < 0.6 * (1 << 20)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_one_rank_can_read_a_hidden_state_of_1_mib_alone(ranks):
     ranks(read_alone)
 
@@ -438,7 +438,7 @@ def placeholders():
         assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_image_features_replace_their_placeholders_on_parts(ranks):
     ranks(placeholders, workers=3)
 
@@ -454,7 +454,7 @@ def in_ddp(folder):
     assert ddp(**batch).logits.head
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_ddp_that_looks_for_unused_parameters_leaves_the_logits_uncomputed(ranks, tmp_path):
     ranks(in_ddp, tmp_path)
@@ -496,6 +496,6 @@ def wide_layers():
         assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_wide_layer_that_is_no_head(ranks):
     ranks(wide_layers)

@@ -64,7 +64,7 @@ def _harmless_modes():
         assert _causes(model, x) == ["no_grad", "unsplit"]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_mode_without_effect_draws_a_warning(ranks):
     ranks(_harmless_modes)
 
@@ -79,6 +79,6 @@ def _validating_last():
         assert raised.value.code == "WORKER_LOST" and "requires_grad" not in str(raised.value)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_rank_that_validates_after_the_others_have_left(ranks):
     ranks(_validating_last)

@@ -249,7 +249,7 @@ def hidden_in_a_method(store, message):
         step(*with_checkpoint(function))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "store, message",
     [
@@ -341,7 +341,7 @@ def all_of_pytorch():
     declared_checkpoints()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.parametrize("workers", [2, 3])
 def test_hooks_and_checkpoint_functions_keep_only_the_shard(ranks, workers):

@@ -41,6 +41,7 @@ def outputs():
     both(*pair(tiny().model), lambda m: m(**batch).last_hidden_state.exp().mean())
 
 
+@pytest.mark.prerelease
 def test_hidden_states_and_the_logits_of_an_encoder_have_their_padding(ranks):
     ranks(outputs)
 
@@ -64,6 +65,7 @@ def planned():
         both(model, reference, lambda m, batch=batch: m(**batch)[0].exp().mean())
 
 
+@pytest.mark.prerelease
 @needs("transformers", "5.2", "masks that are described")
 def test_computed_padding_needs_no_mask(ranks):
     ranks(planned)
@@ -80,7 +82,7 @@ def long_window():
     both(model, reference, lambda m: m(**batch)[0].exp().mean())
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.5", "zeros for a query without keys")
 def test_a_long_window_with_computed_padding_needs_no_mask(ranks):
     ranks(long_window)
@@ -102,7 +104,7 @@ def finite_masks():
     assert_close(actual, attention(q, k, v, mask))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_finite_mask_is_planned_unless_a_score_can_outweigh_it(ranks):
     ranks(finite_masks)
 
@@ -134,7 +136,7 @@ def state():
     both(*pair(model), seeded)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_batch_buffers_and_random_streams_change_once(ranks):
     ranks(state)
 
@@ -165,7 +167,7 @@ def thin_wrapper():
         assert_close(*grads)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_wrapper_may_change_logits_whose_padding_is_skipped(ranks):
     ranks(thin_wrapper)
 
@@ -188,7 +190,7 @@ def daily_paths():
     return rows[0]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_library_code_around_a_model_keeps_its_padding_skipped(ranks):
     assert sum(ranks(daily_paths)) == 95
 
@@ -206,7 +208,7 @@ def hook_on_one_rank():
     return len(calls), sum("computes its padding, 42%" in str(x.message) for x in caught)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_hook_that_costs_much_padding_warns_once(ranks):
     assert ranks(hook_on_one_rank) == [(2, 1), (0, 0)]
 
@@ -231,7 +233,7 @@ def per_rank_batches_with_hooks():
         assert_close(joined, sum(separate))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_hooks_see_each_ranks_own_padding_and_zeros_for_the_added(ranks):
     ranks(per_rank_batches_with_hooks)
 

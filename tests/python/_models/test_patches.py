@@ -49,7 +49,7 @@ def classes_and_functions():
         before_and_after("mixtral", patching(mixtral.MixtralExperts, "forward"))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_patched_classes_and_functions(ranks):
     ranks(classes_and_functions)
 
@@ -62,7 +62,7 @@ def alibi():
     before_and_after("mpt", patching(mpt, "build_mpt_alibi_tensor", 0))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_patched_attention_and_bias_of_bloom_and_mpt(ranks):
     ranks(alibi)
 
@@ -85,6 +85,7 @@ def registered():
     before_and_after("eager", mock.patch.object(masking_utils, "causal_mask_function", dilated))
 
 
+@pytest.mark.prerelease
 def test_registered_attention_and_mask_functions(ranks):
     ranks(registered)
 
@@ -112,6 +113,6 @@ def patched_later():
     assert_close(model(x), reference(x))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_class_of_any_module_may_be_patched_after_parallelize(ranks):
     ranks(patched_later)

@@ -84,6 +84,6 @@ def under_a_trainer(folder):
         assert_same_routers(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_trainer_gets_the_router_loss_of_its_own_samples(ranks, tmp_path):
     ranks(under_a_trainer, tmp_path)

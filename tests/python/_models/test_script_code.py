@@ -32,7 +32,7 @@ def patched_in_last_layer():
         compare(*models, text(1, 40))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_patch_that_begins_between_two_layers_runs(ranks):
     ranks(patched_in_last_layer)
 

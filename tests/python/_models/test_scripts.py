@@ -77,7 +77,7 @@ def unsplit_calls():
         predict(seqsync.torch.parallelize(model), inputs(1, 1, 1))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_unsplit_calls_say_so_and_average_their_gradients(ranks):
     ranks(unsplit_calls)
 
@@ -139,7 +139,7 @@ def modules_outside(folder):
         assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_per_rank_modules_outside_are_averaged_or_named(ranks, tmp_path):
     ranks(modules_outside, tmp_path)
 
@@ -190,7 +190,7 @@ def inside_ddp(folder):
         DistributedDataParallel(seqsync.torch.parallelize(tiny()), process_group=alone)(**batch)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_ddp_owns_the_gradients_and_gets_each_ranks_loss(ranks, tmp_path):
     ranks(inside_ddp, tmp_path)
@@ -204,7 +204,7 @@ def without_averaging():
     return model.lm_head.weight.grad.tolist(), reference.lm_head.weight.grad.tolist()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_gradients_can_be_left_to_the_optimizer(ranks):
     (first, expected), (second, _) = ranks(without_averaging)
     assert first != second
@@ -228,7 +228,7 @@ def fsdp1(folder):
         seqsync.torch.parallelize(sharded)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_fsdp1_is_refused_before_a_weight_is_written(ranks, tmp_path):
     ranks(fsdp1, tmp_path)
 
@@ -242,7 +242,7 @@ def launched_later():
     assert caught.type is seqsync.Error
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_world_size_that_changes_is_an_error_of_the_launch(ranks):
     ranks(launched_later, workers=1)
 
@@ -282,7 +282,7 @@ def replicas():
     assert caught.value.code == "PARAMETER_MISMATCH"
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_replicas_that_differ_are_named_within_three_steps(ranks):
     ranks(replicas, nodes=2, workers=3)
 
@@ -308,7 +308,7 @@ def unseeded_head():
             backward(head)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_ranks_with_different_losses_get_a_warning(ranks):
     ranks(unseeded_head)
 
@@ -334,7 +334,7 @@ def resume():
     assert torch.get_rng_state().equal(state)  # as in one process without dropout
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_resumed_run_draws_the_same_masks(ranks):
     ranks(resume)
 
@@ -367,6 +367,6 @@ def attention_options():
         assert_close(model(ids).logits, reference(ids, use_cache=False).logits)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_attention_options_and_sparse_attention_give_the_numbers_of_one_process(ranks):
     ranks(attention_options)

@@ -104,7 +104,7 @@ def drawn_steps(folder, name, steps):
         assert explain(model).split_calls == sum(len(x) > 1 and rank() in x for x in planned)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "name, workers", [("wan", 2), ("wan", 5), ("speech", 2), ("speech", 3), ("transformer", 4)]
 )
@@ -113,6 +113,7 @@ def test_drawn_shapes_and_plans_give_the_gradient_of_ddp(ranks, tmp_path, name, 
     ranks(drawn_steps, tmp_path, name, 4, workers=workers, nodes=1 + workers // 4)
 
 
+@pytest.mark.prerelease
 def test_nested_blocks(ranks, tmp_path):
     ranks(drawn_steps, tmp_path, "transformer", 2, workers=3)
 
@@ -133,7 +134,7 @@ def planned_by_daemon(folder, compiles):
         assert min(explain(model).split_calls, 1) == split_calls
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("compiles", [False, True])
 def test_the_daemon_splits_only_unequal_calls(ranks, tmp_path, compiles):
     ranks(planned_by_daemon, tmp_path, compiles)
@@ -265,7 +266,7 @@ def state_in_objects(folder):
     assert "different kinds of object in writer" in warn.call_args.args[0]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_call_has_the_state_in_the_plain_objects_of_its_owner(ranks, tmp_path):
     ranks(state_in_objects, tmp_path)
 
@@ -285,7 +286,7 @@ def attributes_with_graphs(folder):
     assert sum(type(x) is LentState for x in gc.get_objects()) == 1 + rank()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_attribute_keeps_no_graphs_of_earlier_steps(ranks, tmp_path):
     ranks(attributes_with_graphs, tmp_path)
 
@@ -301,7 +302,7 @@ def compiled_layers(folder):
     assert explain(model).split_calls == 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_compiled_layers(ranks, tmp_path):
     ranks(compiled_layers, tmp_path)
 
@@ -361,7 +362,7 @@ def training_loops(folder):
     assert error(gradient(model), gradient(reference)) < 1e-2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_checkpoints_accumulation_evaluation_pickles_and_autocast(ranks, tmp_path):
     ranks(training_loops, tmp_path)
 
@@ -381,7 +382,7 @@ def language_model(folder):
     assert explain(model).split_share > 0.9
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_language_model_returns_the_loss_of_its_own_rank(ranks, tmp_path):
     ranks(language_model, tmp_path)
 
@@ -436,7 +437,7 @@ def calls_that_stay_whole(folder):
     assert not explain(model).split_calls
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_calls_that_cannot_move_stay_whole_and_say_why(ranks, tmp_path):
     ranks(calls_that_stay_whole, tmp_path)
 
@@ -471,7 +472,7 @@ def refusals(folder):
             model(x)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_training_goes_on_after_a_refusal(ranks, tmp_path):
     ranks(refusals, tmp_path)
 
@@ -535,7 +536,7 @@ def in_framework(folder, fit):
     assert explain(model).split_calls == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("fit", [with_accelerate, with_lightning])
 def test_frameworks_train_as_with_ddp(ranks, tmp_path, fit):
     importlib.import_module(fit.__name__.removeprefix("with_"))

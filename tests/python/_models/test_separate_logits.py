@@ -90,7 +90,7 @@ def uses_of_logits(folder):
     assert_close(logits, expected)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_loss_on_the_logits_has_the_gradient_of_ddp(ranks, tmp_path):
     ranks(uses_of_logits, tmp_path)
 
@@ -112,7 +112,7 @@ def largest_allocations(folder):
     return largest_allocation(step) / logits_bytes
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_only_the_owner_computes_the_logits(ranks, tmp_path):
     owner, helper = ranks(largest_allocations, tmp_path)
     assert owner == 2
@@ -135,6 +135,6 @@ def padded_text(folder):
         compare(model, reference, step)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_logits_of_padded_text(ranks, tmp_path):
     ranks(padded_text, tmp_path)

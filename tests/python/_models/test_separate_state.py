@@ -138,7 +138,7 @@ def state_is_sent(folder):
         lora_has_its_strength()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_scalars_containers_and_modules_beside_the_call_are_sent(ranks, tmp_path):
     ranks(state_is_sent, tmp_path)
 
@@ -197,7 +197,7 @@ def state_is_named(folder):
         train(model)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_state_that_is_not_sent_is_named(ranks, tmp_path):
     ranks(state_is_named, tmp_path)
 
@@ -258,7 +258,7 @@ def later_obstacles(folder):
         train(wrapped)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_later_collective_or_reentrant_checkpoint_is_refused(ranks, tmp_path):
     ranks(later_obstacles, tmp_path)
 
@@ -302,6 +302,7 @@ def hooks_that_reduce(folder):
     assert explain(wrapped).split_calls
 
 
+@pytest.mark.prerelease
 def test_an_optimizer_that_reduces_in_hooks_gets_no_split_call(ranks, tmp_path):
     ranks(hooks_that_reduce, tmp_path)
 
@@ -327,7 +328,7 @@ def verified(folder):
         verify(model, step)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_verify_compares_split_calls_with_whole_ones(ranks, tmp_path):
     ranks(verified, tmp_path)
 
@@ -341,6 +342,6 @@ def first_calls(folder):
         compare(model, reference, train)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_variable_leaves_training_as_under_ddp(ranks, tmp_path):
     ranks(first_calls, tmp_path, env={"SEQSYNC_VERIFY": "1"})

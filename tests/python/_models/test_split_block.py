@@ -141,7 +141,7 @@ def training_in_a_block(transport):
         assert is_sharded(compare(model, reference, split, (reentrant, checkpoint)))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("workers, transport", [(2, "auto"), (3, "device")])
 @pytest.mark.oldest
 def test_tensors_stay_sharded_in_a_block_also_through_checkpoints(ranks, workers, transport):
@@ -163,7 +163,7 @@ def training_method():
             compare_lone_reads(model, reference, no_block, (directly, run))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_large_activations_stay_sharded_through_a_training_method(ranks):
     ranks(training_method)
@@ -218,7 +218,7 @@ def wrapped_step(prepare):
         assert_close(torch.cat([each.flatten() for each in gradients]), gradient(reference))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.7", 'the backend "seqsync"')
 @pytest.mark.parametrize("prepare", [with_ddp, with_fsdp, with_compiler])
 def test_a_method_with_ddp_fsdp2_and_compiled_layers(ranks, prepare):
@@ -254,7 +254,7 @@ def around_the_block():
             model.time(torch.ones(1 << 17, 1))  # it warns once
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_one_rank_reads_results_and_calls_submodules_after_a_block(ranks):
     ranks(around_the_block)
 
@@ -278,7 +278,7 @@ def refusals():
             embed(own)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_block_refuses_with_a_remedy(ranks):
     ranks(refusals)
 
@@ -300,7 +300,7 @@ def checkpointed_library_model():
     assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_checkpoint_around_a_library_model_repeats_the_layout_of_its_embedding(ranks):
     ranks(checkpointed_library_model)
 
@@ -322,7 +322,7 @@ def language_model():
     assert torch.equal(tokens, reference.generate(ids, max_new_tokens=2))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_checkpointed_backbone_and_generate_in_a_block(ranks):
     ranks(language_model)
 
@@ -369,7 +369,7 @@ def autoencoder(build, has_caches):
     assert_same_gradients(vae, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("name", VAES)
 def test_video_autoencoders_are_split_with_their_caches(ranks, name):
     import diffusers

@@ -23,7 +23,7 @@ import seqsync.torch
 from seqsync.errors import SeqsyncWarning
 from seqsync.torch import explain, parallelize
 
-pytestmark = [pytest.mark.thorough, needs("torch", "2.12", "tiles")]
+pytestmark = [pytest.mark.prerelease, needs("torch", "2.12", "tiles")]
 
 TILE = 8
 WIDTH = 8

@@ -86,7 +86,7 @@ def in_this_file(frames):
     return [line for file, line in frames if file == __file__]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "action", [wrong_shape, raises, raises_with_cause, in_custom_function, in_checkpoint]
 )
@@ -109,7 +109,7 @@ def test_an_error_in_the_scripts_own_loss_has_few_frames_too(ranks):
     assert ranks(frames_after_the_call) == [3, 3]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_variable_keeps_all_frames(ranks):
     assert min(ranks(added_frames, wrong_shape, env={"SEQSYNC_TRACEBACK": "1"})) > 20
 
@@ -131,6 +131,6 @@ def frees_frames():
     return [reference() is None for reference in references]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_caught_exception_frees_its_frames_without_the_collector(ranks):
     assert ranks(frees_frames) == [[True], [True]]

@@ -37,14 +37,14 @@ def decoders(kinds):
     [
         (1, 1),
         pytest.param(1, 2, marks=pytest.mark.oldest),
-        pytest.param(3, 5, marks=pytest.mark.thorough),
+        pytest.param(3, 5, marks=pytest.mark.prerelease),
     ],
 )
 def test_llama(ranks, nodes, workers):
     ranks(decoders, ["llama"], nodes=nodes, workers=workers)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_other_decoders(ranks):
     ranks(decoders, [kind for kind in DECODERS if kind != "llama"], nodes=2, workers=3)
@@ -85,7 +85,7 @@ def attention_options():
         compare(model, reference, batch)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_softcap_sinks_value_dimension_and_alibi(ranks):
@@ -124,7 +124,7 @@ def attention_dropout():
     return [x.tolist() for x in results]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_attention_dropout_is_the_same_on_any_ranks(ranks):
     one, three = ranks(attention_dropout, workers=1), ranks(attention_dropout, nodes=2, workers=3)
@@ -148,7 +148,7 @@ def encoders():
         assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("transformers", "5.1", "ModernBERT")
 def test_encoders(ranks):
     ranks(encoders, nodes=2, workers=3)
@@ -181,7 +181,7 @@ def compare_pretrained(ranks, reference, both_passes):
     print(f"relative gradient error: {ranks(split, nodes=2, workers=2)[0]}, bound {bound}")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"])
 def test_pretrained(ranks, name):
@@ -198,7 +198,7 @@ def test_pretrained(ranks, name):
     compare_pretrained(ranks, model, both_passes)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_whisper(ranks):
     model = AutoModel.from_pretrained(download("openai/whisper-tiny")).encoder
@@ -243,7 +243,7 @@ def training_loop():
     return [p.tolist() for p in model.parameters()]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_training_loop_keeps_equal_bits_on_all_ranks(ranks):
     first, *others = ranks(training_loop, nodes=2, workers=3)
     assert others == [first, first]
@@ -303,7 +303,7 @@ def outputs_and_inputs():
         model(**text(1, 20, right=(5,))).logits.sum().backward()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_outputs_are_whole_and_inputs_get_whole_gradients(ranks):
     ranks(outputs_and_inputs, nodes=2, workers=3)
@@ -337,7 +337,7 @@ def low_precision():
 
 
 @pytest.mark.oldest
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_bf16_and_grad_scaler(ranks):
     print("error over that of one process:", ranks(low_precision, nodes=2, workers=3)[0])
 
@@ -397,7 +397,7 @@ def per_rank_wrapper_and_layer_drop():
     return ran
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("transformers", "5.2", "OPT")
 def test_per_rank_batches_with_a_wrapper_and_layer_drop(ranks):
     first, second = ranks(per_rank_wrapper_and_layer_drop)
@@ -432,7 +432,7 @@ def dropout():
     return masks[0].tolist(), torch.rand(()).item()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_dropout_has_the_masks_of_one_process_unless_they_are_large(ranks):
     (mask, noise), (other_mask, other_noise) = ranks(dropout)
     assert torch.tensor(mask).shape == torch.tensor(other_mask).shape
@@ -448,7 +448,7 @@ def data_loader():
             compare(model, reference, batch)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_forking_data_loader(ranks):
     ranks(data_loader)
 
@@ -478,7 +478,7 @@ def compiled():
     assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_torch_compile(ranks):
@@ -513,7 +513,7 @@ def fsdp():
             optimizer.zero_grad()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.7", 'the backend "seqsync"')
 @pytest.mark.slow
 def test_fsdp2_shards_the_parameters(ranks):
@@ -554,7 +554,7 @@ def early_fsdp(store):
         assert_close(whole, gradient(reference))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.skipif(has("torch", "2.6"), reason="FSDP2 has its final module since torch 2.6")
 def test_fsdp2_in_its_early_module(ranks, tmp_path):
@@ -572,7 +572,7 @@ def bad_calls():
     compare(model, reference, batch)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_bad_calls_raise_on_every_rank(ranks):
     ranks(bad_calls, nodes=2, workers=3)
 

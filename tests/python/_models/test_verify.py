@@ -42,12 +42,12 @@ def right_models(kinds):
             assert "gradients" in verify(model, lambda model, batch=batch: model(**batch).loss)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_right_models_pass(ranks):
     ranks(right_models, ["llama", "gpt2"])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_all_decoders_pass(ranks):
     ranks(right_models, [*DECODERS, *WITH_OPTIONS])
 
@@ -85,7 +85,7 @@ def first_calls_of_the_catalogue(names):
         assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_models_of_the_catalogue_pass(ranks):
     names = sorted({name for each in CASES.values() for name in each.split()})
     assert set(names) <= set(catalogue.cases())  # This imports the libraries before the fork.
@@ -130,7 +130,7 @@ def keeps_state():
     assert model.training
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_state_is_kept_and_dropout_is_reported(ranks):
     ranks(keeps_state)
 
@@ -152,7 +152,7 @@ def own_batches():
         verify(model, step)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_groups_and_batches_for_each_rank(ranks):
     ranks(own_batches, workers=4)
 
@@ -172,7 +172,7 @@ def first_calls(folder):
         step(around(Applies(lambda x: x * (1 + rank()))))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_variable_checks_the_first_training_call(ranks, tmp_path):
     ranks(first_calls, tmp_path, env={"SEQSYNC_VERIFY": "1"})
 
@@ -197,7 +197,7 @@ def sharded(folder):
         assert_close(torch.cat(whole), gradient(reference))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.6", "fully_shard")
 def test_fsdp2_trains_as_before_after_its_loss_is_compared(ranks, tmp_path):
     ranks(sharded, tmp_path, env={"SEQSYNC_VERIFY": "1"})
@@ -214,7 +214,7 @@ def lazy_layers():
     assert "8 gradients" in verify(model, step)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_lazy_layers_are_split_after_their_first_call(ranks):
     ranks(lazy_layers)
 
@@ -236,7 +236,7 @@ def one_wrong_element():
             verify(model, step)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_fault_in_any_slice_of_a_gradient_is_found(ranks):
     ranks(one_wrong_element)
 
@@ -263,7 +263,7 @@ def host_memory():
     return held
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_ranks_share_the_copy_of_the_weights_and_slice_the_gradients(ranks):
     for in_unsplit_run, in_split_run in ranks(host_memory):
         assert in_unsplit_run < 0.25
@@ -294,7 +294,7 @@ def changed_weights(can_share):
     assert model[0].weight.equal(before)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("can_share", [True, False])
 def test_each_rank_gets_its_own_weights_back_even_if_it_fails_alone(ranks, can_share):
     ranks(changed_weights, can_share)

@@ -75,7 +75,7 @@ def variants():
     compare(tower())
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_other_functions_checkpoints_and_tiles(ranks):
     ranks(variants, workers=2)
 
@@ -96,13 +96,13 @@ def in_a_later_release(folder, old, new):
     return attempts, [text for text in texts if "is newer than" not in text]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_loop_with_other_options_attends_once(ranks, tmp_path):
     change = "scaling=self.scaling", "scaling=self.scaling / 2"
     assert ranks(in_a_later_release, tmp_path, *change) == [(3, [])] * 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_unknown_loop_is_exact_and_draws_one_warning(ranks, tmp_path):
     change = "scaling=self.scaling", "scaling=1 / q.shape[2]"
     (attempts, (text,)), _ = ranks(in_a_later_release, tmp_path, *change)
@@ -122,7 +122,7 @@ def with_list_of_weights():
 
 
 @needs("transformers", "5.0", "this model")
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_loop_that_returns_its_weights(ranks):
     ranks(with_list_of_weights, workers=2)
 
@@ -138,13 +138,13 @@ def on_gpus():
     assert counts[1] <= 1.5 * counts[0]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_collectives_do_not_grow_with_the_video(gpus):
     gpus(on_gpus, workers=2)
 
 
 @pytest.mark.oldest
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_all_loops_of_the_library_are_known():
     loop = re.compile(r"for \w+, \w+, \w+ in zip\(\*splits\)")
     known = {}
@@ -179,6 +179,6 @@ def flood():
     assert f"test_windows.py:{line} makes over 1000 exchanges" in texts[0]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_flood_of_exchanges_names_its_line(ranks):
     ranks(flood, workers=2)

@@ -67,7 +67,7 @@ def wrappers():
         model(**text(1, 40, right=(0,)))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_wrappers_and_a_later_forward_get_the_global_batch(ranks):
     pytest.importorskip("peft")
     ranks(wrappers)
@@ -104,7 +104,7 @@ def forward_for_one_call(calls_of_step):
     assert model.forward is lasting
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("verify, calls_of_step", [("0", 1), ("1", 3)])
 def test_a_forward_that_puts_the_real_one_back_runs_for_one_call(ranks, verify, calls_of_step):
     ranks(forward_for_one_call, calls_of_step, env={"SEQSYNC_VERIFY": verify})
@@ -123,7 +123,7 @@ def unsplit_beside_a_step():
         model.model(batch["input_ids"])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_unsplit_calls_beside_a_step_are_reported(ranks):
     ranks(unsplit_beside_a_step)
 
@@ -163,7 +163,7 @@ def differing_calls():
         model(x, image=Image.new("RGB", (8, 8), (rank(), 0, 0)))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_ranks_may_differ_in_what_does_not_change_the_numbers(ranks):
     pytest.importorskip("PIL")
     ranks(differing_calls)
@@ -184,7 +184,7 @@ def steps():
     assert explain(model).split_share == 1 and not explain(model).unsplit
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_explain_covers_all_calls_of_a_step(ranks):
     ranks(steps)
 
@@ -207,7 +207,7 @@ def alone(habit, then, folder):
         return str(error)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("habit", "then", "remedy"),
     [("read", "call", "whole(x)")]

@@ -64,7 +64,7 @@ def all_masks():
 
 @pytest.mark.parametrize(
     "workers",
-    [pytest.param(2, marks=pytest.mark.oldest), pytest.param(5, marks=pytest.mark.thorough)],
+    [pytest.param(2, marks=pytest.mark.oldest), pytest.param(5, marks=pytest.mark.prerelease)],
 )
 def test_attention_with_every_mask(ranks, workers):
     ranks(all_masks, workers=workers)
@@ -87,7 +87,7 @@ def short_context():
         assert_close(actual, expected)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_cross_attention_gathers_keys_and_values_together(ranks):
     ranks(short_context, workers=2)
 
@@ -113,6 +113,6 @@ def layers_that_differ():
         assert_close(found, expected, 1e-5 if expected.dtype == torch.float32 else 2e-2)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_attention_is_prepared_once_for_each_kind_of_layer(ranks):
     ranks(layers_that_differ)

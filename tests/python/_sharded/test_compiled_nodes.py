@@ -24,7 +24,7 @@ from torch.utils import checkpoint
 import seqsync.torch
 from seqsync.torch._internals import compat
 
-pytestmark = [pytest.mark.thorough, needs("torch", "2.12", "capturing sharded tensors")]
+pytestmark = [pytest.mark.prerelease, needs("torch", "2.12", "capturing sharded tensors")]
 
 
 def assert_outside_autocast():

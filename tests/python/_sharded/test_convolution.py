@@ -71,6 +71,6 @@ def saved_inputs():
         assert_close(actual, expected, 2e-2)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_backward_needs_no_second_copy_of_the_input(ranks):
     ranks(saved_inputs, workers=2)

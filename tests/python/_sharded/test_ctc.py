@@ -232,7 +232,7 @@ def beside_a_short_batch(job):
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_training_equals_the_plain_run(launch):
     spellings = transposed_first, transposed_last, sliced, not_normalized, computed
     loops = [functools.partial(in_each_place, x, 3) for x in spellings]
@@ -286,7 +286,7 @@ def on_gpus(folder):
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_autocast_transformers_and_the_choice_of_cudnn(gpus, tmp_path):
     gpus(on_gpus, tmp_path)
 
@@ -342,7 +342,7 @@ def shares_of_the_plain_peaks(folder):
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_peak_for_many_short_samples_and_for_a_long_one(gpus, tmp_path):
     for shares in gpus(shares_of_the_plain_peaks, tmp_path, env={"MOCK_GPU_WITHOUT_VALUES": "1"}):
         assert max(shares.values()) <= 0.6, shares

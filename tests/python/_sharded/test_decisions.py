@@ -108,7 +108,7 @@ def repeated_programs():
         random_programs.programs(range(60))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_repeated_random_programs(ranks):
     ranks(repeated_programs)
 
@@ -119,7 +119,7 @@ def repeated_samples():
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_repeated_operator_samples(ranks):
     for counts, wrong in ranks(repeated_samples):
         assert wrong == [] and counts["refused"] == 0 and counts["right"] > 333, counts

@@ -161,10 +161,10 @@ def _shares(samples, heads, kv_heads):
 
 
 def _thorough(*values):
-    return pytest.param(*values, marks=pytest.mark.thorough)
+    return pytest.param(*values, marks=pytest.mark.prerelease)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "sizes, shares",  # samples, heads and K/V heads; a share also has its queries in third place
     [
@@ -188,7 +188,7 @@ def _body(body, heads, backend):
     assert Adapter.of(model).latest.flops["unsplit"] == 0
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "body, heads, backend",
     [
@@ -216,7 +216,7 @@ def _lengths():
     assert counts == [1, 1, 2, 3, 3]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_further_calls_and_lengths_compile_nothing(ranks):
     ranks(_lengths)
 
@@ -233,7 +233,7 @@ def _compiled_caller():
     assert shapes == [(1, 4, 72, 4), (1, 2, 72, 2)]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_compiled_caller_keeps_its_backend(ranks):
     ranks(_compiled_caller)
 
@@ -245,7 +245,7 @@ def _few_blocks():
     assert Adapter.of(model).latest.flops["unsplit"] > 0
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_fewer_heads_and_blocks_than_ranks_run_whole(ranks):
     ranks(_few_blocks, workers=3)
 
@@ -259,7 +259,7 @@ def _fused():
     assert "cpp_fused" in code and "kv_indices" in code
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("g++"), reason="Inductor needs g++")
 @pytest.mark.skipif("AVX" not in torch.backends.cpu.get_cpu_capability(), reason="needs AVX2")
@@ -282,7 +282,7 @@ def _transformers():
         assert Adapter.of(model).latest.flops["unsplit"] == 0
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_transformers(ranks):
     ranks(_transformers)
 
@@ -296,6 +296,6 @@ def _diffusers():
     assert not _has_gathered(model)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_diffusers(ranks):
     ranks(_diffusers)

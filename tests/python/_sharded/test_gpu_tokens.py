@@ -132,12 +132,12 @@ def joint_attention_on_gpus():
     assert second == second_again == 0
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_layer_of_wan_communicates_only_in_self_attention(gpus):
     gpus(videos, "cuda", wan, workers=3)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_text_and_video_stay_on_gpus(gpus):
     gpus(joint_attention_on_gpus, workers=3)
 
@@ -147,7 +147,7 @@ def videos_on_cpus():
     assert step(wan, 1, "cpu", transport="device").collectives == [0] * 4
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_tokens_stay_on_cpus(ranks):
     ranks(videos_on_cpus, workers=3)
@@ -165,7 +165,7 @@ def compiled_context():
     assert any(model._seqsync.latest.is_short_context(x) for x in batch.values())
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_whole_context_does_not_cut_a_compiled_layer(ranks):
     ranks(compiled_context, workers=2)
 

@@ -13,7 +13,7 @@ from seqsync.torch._sharded.tensor import Sharded
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("part", range(3))
 def test_pytorchs_operator_samples(ranks, part):
     """test_decisions.py has the remaining sixth of the operators."""
@@ -22,7 +22,7 @@ def test_pytorchs_operator_samples(ranks, part):
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_one_operator(ranks):
     """For the author of a rule: OPERATOR=prelu pytest -k test_one_operator"""
     name = os.environ.get("OPERATOR", "cumsum")

@@ -67,7 +67,7 @@ def head_counts(size):
 
 
 @pytest.mark.oldest
-@pytest.mark.parametrize("size", [3, pytest.param(4, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("size", [3, pytest.param(4, marks=pytest.mark.prerelease)])
 def test_each_rank_gets_its_share_of_any_number_of_heads(ranks, size):
     ranks(head_counts, size, workers=size)
 
@@ -96,7 +96,7 @@ def misfits():
         gathers(Layer(register_rule(attention, ATTENTION.replace(" bh |", " |")), 4, 2))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_call_outside_its_pattern_gathers_and_says_why(ranks):
     ranks(misfits)
 
@@ -117,7 +117,7 @@ def dropout_and_memory_order():
     assert not torch.equal(*mask.chunk(2, 1))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_parts_keep_their_memory_order_and_draw_their_own_masks(ranks):
     ranks(dropout_and_memory_order)
 
@@ -155,7 +155,7 @@ def namesakes():
         assert gathers(l2_norm_in(f"{package}.modules.l2norm", axis=2)) == []
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_function_that_only_has_the_name_of_a_kernel_does_not_get_its_rule(ranks):
     ranks(namesakes)
 
@@ -188,6 +188,6 @@ def only_keywords():
         assert rank() or any("on the whole sequence" in str(x.message) for x in caught)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_call_with_only_keywords_gets_its_rule_or_warns(ranks):
     ranks(only_keywords)

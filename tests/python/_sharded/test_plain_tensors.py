@@ -103,7 +103,7 @@ def two_models():
     assert not [each.message for each in caught if "loss" in str(each.message)]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_one_model_feeds_another(ranks):
     ranks(two_models)
 
@@ -120,7 +120,7 @@ def finite_mask(m, x):
     return F.scaled_dot_product_attention(1e3 * q.detach(), 1e3 * q.detach(), q, mask)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_present_values_of_a_mask_decide(ranks):
     ranks(compare, [changed_mask, finite_mask])
 
@@ -129,7 +129,7 @@ def channels_last(m, x):
     return F.dropout(m.conv(m.a(x).unflatten(1, (16, 4)).permute(0, 3, 1, 2)))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_dropout_follows_the_memory_format_of_a_convolution(ranks):
     ranks(compare, [channels_last])
 
@@ -162,7 +162,7 @@ def kernel_by_alias(m, x):
     return ALIAS(m.b(x), residual) + residual
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_write_through_a_pointer_is_kept(ranks):
     ranks(compare, [kernel, kernel_on_a_view, kernel_by_alias])
 
@@ -190,6 +190,6 @@ def input_becomes_whole(m, x):
     return y
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_numbers_functions_and_late_gathers(ranks):
     ranks(compare, [one_element, function_as_argument, input_becomes_whole])

@@ -70,7 +70,7 @@ def rehearsed_samples(every):
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_pytorchs_operator_samples_through_a_rehearsal(ranks):
     """It takes every third operator, and with EVERY=1 all."""
     ranks(rehearsed_samples, int(os.environ.get("EVERY", "3")))

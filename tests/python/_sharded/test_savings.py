@@ -79,7 +79,7 @@ def layers_with_weights():
         check(model, spec_augment, draw(2, 11, 6), axes, weights=[vector])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_norms_prelu_and_spec_augment(ranks):
     ranks(layers_with_weights, workers=3)
 
@@ -151,7 +151,7 @@ def windows(count):
     assert torch.equal(actual, write_through_windows(x.clone()))
 
 
-@pytest.mark.parametrize("count", [4, pytest.param(40, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("count", [4, pytest.param(40, marks=pytest.mark.prerelease)])
 def test_unfold_fold_and_upsampling(ranks, count):
     ranks(windows, count, workers=3)
 
@@ -183,7 +183,7 @@ def relative_shift(n):
     assert largest_in_step(RelativeAttention(8, 8), lambda model: model(*inputs)) < 0.7 * n * n
 
 
-@pytest.mark.parametrize("n", [301, pytest.param(1500, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("n", [301, pytest.param(1500, marks=pytest.mark.prerelease)])
 def test_a_relative_shift_keeps_the_scores_sharded(ranks, n):
     ranks(relative_shift, n, workers=3)
 
@@ -203,7 +203,7 @@ def merged_masks():
         assert elements <= 2 * 4 * n * n / 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_no_rank_builds_the_merged_mask_of_all_heads(ranks):
     ranks(merged_masks, workers=2)
@@ -244,7 +244,7 @@ def frame_cache():
     assert host()(rows_after_upsampling) == 12
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_each_rank_keeps_its_share_of_a_frame_cache(ranks):
     ranks(frame_cache, workers=4)
 
@@ -288,7 +288,7 @@ def kv_cache():
         shard(model, model.weight, 0)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.filterwarnings("ignore:the ranks make different uses")
 def test_a_kv_cache_stays_sharded_between_calls(ranks):
     ranks(kv_cache, workers=2)
@@ -302,7 +302,7 @@ def padded_edges():
         check(model, functools.partial(F.pad, pad=widths, mode=mode), draw(2, 3, 30), (2,))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_padding_that_repeats_rows(ranks):
     ranks(padded_edges)
 
@@ -327,6 +327,6 @@ def written_tokens():
             check(model, function, x, axes, variant, weights=[features])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_write_to_tokens_of_several_samples(ranks):
     ranks(written_tokens, workers=3)

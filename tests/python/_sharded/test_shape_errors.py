@@ -74,7 +74,7 @@ def other_errors():
     host()(forward)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_custom_code_gets_a_note_and_other_errors_pass(ranks):
     ranks(other_errors, workers=2)
 
@@ -86,6 +86,6 @@ def wrong_mlp():
         seqsync.torch.parallelize(model)(**text(1, 64))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_module_that_runs_on_plain_shards_names_the_whole_shapes(ranks):
     ranks(wrong_mlp)

@@ -119,7 +119,7 @@ def blocks():
         assert outside is None or found == outside, (function, report)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_blocks_that_use_the_length_mix_tokens_or_write(ranks):
     ranks(blocks)
 
@@ -174,7 +174,7 @@ def writing_blocks():
         train(model, lambda m: m[1:], batches, "aot_eager", lambda y: y.square().mean())
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_writes_after_a_stretch_reach_its_views_and_spare_its_gradients(ranks):
     ranks(writing_blocks)
 
@@ -192,7 +192,7 @@ def assigning_block():
     train(model, lambda m: m[1:], batches, "eager", torch.sum)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_block_assigns_to_the_data_of_its_input(ranks):
     ranks(assigning_block)
 
@@ -256,7 +256,7 @@ def with_inductor(build, kind):
     return train(model, layers_of, batches, "inductor", loss_of, warm_up)[-1].stretches
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "kind, build, stretches",
     [

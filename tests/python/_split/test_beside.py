@@ -39,6 +39,17 @@ def compare_results(loop, wrapper, folder):
         assert (actual - expected).norm() < TOLERANCE * expected.norm()
 
 
+@pytest.mark.cases(
+    prerelease=[
+        "a_new_copy_in_each_step",
+        "vae_and_text_encoder",
+        "teacher_differs_in_one_row",
+        "critic_is_called_in_some_steps",
+        "decoding_from_the_default_cache",
+        "compiled_teacher_and_critic",
+        "compiled_long_teacher",
+    ]
+)
 @pytest.mark.parametrize(
     "loop", [*beside.USUAL, *(pytest.param(x, marks=pytest.mark.thorough) for x in beside.RARE)]
 )

@@ -28,6 +28,21 @@ def check(launch, name, padded=False, workers=2):
     launch(compare, name, padded, workers=workers)
 
 
+@pytest.mark.cases(
+    prerelease=[
+        "mamba2",
+        "qwen3_5_text",
+        "nemotron_h",
+        "t5:seq2seq",
+        "vits",
+        "qwen2_vl:image",
+        "qwen3_vl:image",
+        "Flux",
+        "HunyuanVideo",
+        "LTX2Video",
+        "Mochi",
+    ]
+)
 @pytest.mark.parametrize(
     "name",
     [pytest.param(x, marks=() if x in FOR_EVERY_COMMIT else pytest.mark.thorough) for x in MODELS],
@@ -36,7 +51,7 @@ def test_a_model_is_right_and_split(launch, name):
     check(launch, name)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("name", ["llama", "lfm2", "bart:seq2seq"])
 def test_padded_batches_on_three_ranks(launch, name):
     check(launch, name, padded=True, workers=3)

@@ -181,17 +181,19 @@ def test_it_is_refused_in_tiles(launch):
     launch(refuse, number, {"backend": None}, 8)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_it_is_refused_in_flex_attention_without_a_compiler(launch):
     launch(refuse, in_a_score_mod, {"backend": None})
 
 
+@pytest.mark.cases(prerelease=["after_a_graph_break", "in_a_score_mod"])
 @pytest.mark.thorough
 @pytest.mark.parametrize("body", OTHER_BODIES)
 def test_any_constant_of_each_rank_is_refused(launch, body):
     launch(refuse, body, {})
 
 
+@pytest.mark.cases(prerelease=["choice_of_operator", "formula_of_a_size"])
 @pytest.mark.thorough
 @pytest.mark.parametrize("body", [choice_of_operator, formula_of_a_size, in_a_checkpoint])
 def test_it_is_refused_where_one_rank_has_symbols(launch, body):
@@ -214,7 +216,7 @@ def read_hidden_gain():
     return hidden()["gain"]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_number_that_changes_before_a_replay_is_refused(launch):
     launch(change_before_a_replay)
 
@@ -282,10 +284,12 @@ def compare_body(body):
     assert dist.get_rank() or any("splits Stack" in line for line in lines)
 
 
+@pytest.mark.prerelease
 def test_a_rank_may_have_symbols_where_another_has_numbers(launch):
     launch(compare_body, with_sizes_and_attributes)
 
 
+@pytest.mark.cases(prerelease=["with_bodies", "with_a_score_mod", "with_a_statistic_of_one_rank"])
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     "body", [with_bodies, with_a_score_mod, with_a_condition, with_a_statistic_of_one_rank]
@@ -300,6 +304,6 @@ def on_gpus(folder):
     assert_refused(plain_tensor, device="cuda")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_graph_may_name_the_gpu_of_its_rank(gpus, tmp_path):
     gpus(on_gpus, tmp_path)

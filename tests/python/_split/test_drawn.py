@@ -43,7 +43,7 @@ def drivers(request, kind):
         pytest.param("pytorch", 2, 2, 3, marks=oldest),
         pytest.param("pytorch", 3, 3, 6, marks=prerelease),
         pytest.param("pytorch", 4, 2, 6, marks=thorough),
-        pytest.param("zero", 2, 2, 5, marks=[thorough, with_frameworks]),
+        pytest.param("zero", 2, 2, 5, marks=[prerelease, with_frameworks]),
     ],
 )
 def test_own_loops(launch, drivers, workers, size, count):
@@ -58,6 +58,13 @@ def test_what_few_seeds_draw(launch, driver):
     reentrant = Script(driver, reentrant=True, states=states, between=["gather", "nothing"] * 2)
     two_calls = Script(driver, reentrant=False, states=states, between=["second call"] * 4)
     launch(compare, 2, [(driver, reentrant), (driver, two_calls)])
+
+
+@thorough
+@with_frameworks
+def test_a_call_without_gradients_amid_a_step_of_zero(launch, with_deepspeed):
+    script = Script("ZeRO-2", between=["nothing", "own teacher"], threshold="0")
+    launch(compare, 2, [(script.driver, script)])
 
 
 def compare_in_framework(cases):
@@ -77,7 +84,7 @@ def compare_in_framework(cases):
     [
         pytest.param("trainer", 0, 2, marks=oldest),
         pytest.param("trainer", 2, 6, marks=thorough),
-        pytest.param("lightning", 10, 6, marks=[thorough, oldest]),
+        pytest.param("lightning", 10, 6, marks=[prerelease, oldest]),
     ],
 )
 def test_frameworks(launch, drivers, first, count):
@@ -87,10 +94,10 @@ def test_frameworks(launch, drivers, first, count):
 @pytest.mark.parametrize(
     "kind, first, count",
     [
-        pytest.param("pytorch", 500, 6, marks=thorough),
+        pytest.param("pytorch", 500, 6, marks=prerelease),
         pytest.param("zero", 500, 3, marks=[prerelease, with_frameworks]),
         pytest.param("trainer", 20, 3, marks=prerelease),
-        pytest.param("lightning", 30, 2, marks=prerelease),
+        pytest.param("lightning", 30, 2, marks=thorough),
     ],
 )
 def test_drawn_memory(launch, drivers, first, count):

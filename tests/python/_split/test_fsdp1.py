@@ -35,6 +35,7 @@ from seqsync.torch._internals import private_names
 pytestmark = pytest.mark.slow
 
 thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 
 
 def train(job, model, loss_of=None):
@@ -272,13 +273,14 @@ GROUPS = {
 }
 
 
+@pytest.mark.cases(prerelease=["several calls"])
 @thorough
 @pytest.mark.parametrize("group", GROUPS)
 def test_loops_take_turns(launch, group):
     launch(compare, 2, GROUPS[group])
 
 
-@thorough
+@prerelease
 @needs("torch", "2.12", "a compiled split call")
 @pytest.mark.parametrize("loop", [compiled, tiles])
 def test_compiled_layers(launch, loop):
@@ -292,7 +294,7 @@ ON_FOUR = cases(
 )
 
 
-@thorough
+@prerelease
 def test_two_groups(launch):
     launch(compare, 2, ON_FOUR, workers=4)
 
@@ -511,7 +513,7 @@ def trainer(job):
     assert isinstance(runner.model_wrapped, fsdp.FullyShardedDataParallel)
 
 
-@thorough
+@prerelease
 @pytest.mark.parametrize("loop", [lightning, trainer])
 def test_frameworks(gpus, tmp_path, loop):
     gpus(compare_on_gpus, tmp_path, 2, [("FSDP1", loop)])

@@ -46,17 +46,20 @@ GROUPS = {
 }
 
 
+@pytest.mark.cases(prerelease=["loops", "FSDP2"])
 @pytest.mark.parametrize("name", GROUPS)
 def test_loops(gpus, tmp_path, name):
     gpus(compare_on_gpus, tmp_path, 2, GROUPS[name], imports=["accelerate.accelerator"])
 
 
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_a_relay_and_a_replay(gpus, tmp_path):
     functions = loops.zero_grad_and_accumulation, loops.gather_in_some_steps
     gpus(compare_on_gpus, tmp_path, 2, [(x, y) for x in ("DDP", "FSDP2") for y in functions])
 
 
+@pytest.mark.prerelease
 def test_drawn_loops_in_two_groups(gpus, tmp_path):
     scripts = drawn.drawn(seeds_from(0, 4), ("DDP", "FSDP2"))
     gpus(compare_on_gpus, tmp_path, 2, scripts, nodes=2, workers=2)
@@ -102,6 +105,7 @@ def mixes_gradients(folder):
     return any(len({x.bytes // math.prod(x.shape) for x in each}) == 2 for each in copies)
 
 
+@pytest.mark.prerelease
 @needs("torch", "2.16", "FSDP2's copy of mixed gradients")
 def test_fsdp2_with_a_reduce_dtype(gpus, tmp_path):
     assert all(gpus(mixes_gradients, tmp_path))
@@ -112,6 +116,7 @@ def with_memory_options(folder):
     compare_on_gpus(folder, 2, [("DDP", loops.with_tiles)])
 
 
+@pytest.mark.prerelease
 @needs("torch", "2.12", "compiling a split model")
 def test_compiled_and_tiled_models(gpus, tmp_path):
     gpus(compare_on_gpus, tmp_path, 2, [("DDP", loops.compiled_around_the_wrapper)])
@@ -124,6 +129,7 @@ def with_zero(folder):
     compare_on_gpus(folder, 2, [(x, y) for x in ("ZeRO-2", "ZeRO-3") for y in functions])
 
 
+@pytest.mark.prerelease
 def test_zero(gpus, tmp_path):
     gpus(with_zero, tmp_path, env={"DS_ACCELERATOR": "cuda"})
 
@@ -169,6 +175,7 @@ def shares_of_memory(folder):
     return [peak(*case) / expected for case, expected in zip(cases, plain, strict=True)]
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("workers, target", [(2, 0.6), (4, 0.35)])
 def test_the_peak_of_the_fullest_rank(gpus, tmp_path, workers, target):
     shares, *_ = gpus(shares_of_memory, tmp_path, workers=workers, env=WITHOUT_VALUES)
@@ -216,6 +223,7 @@ def peaks_over_turns(folder):
     return [(peak / most, whole) for (peak, whole), most in zip(found, in_turns, strict=True)]
 
 
+@pytest.mark.prerelease
 def test_whole_batches_do_not_raise_the_peak(gpus, tmp_path):
     for by_case in gpus(peaks_over_turns, tmp_path, env=WITHOUT_VALUES):
         print(by_case)
@@ -245,6 +253,7 @@ def share_of_evaluation(folder):
     return peak_of_evaluation(folder), plain
 
 
+@pytest.mark.prerelease
 def test_the_peak_of_an_evaluation_with_an_argmax(gpus, tmp_path):
     imports = ["transformers.trainer"]
     peaks = gpus(share_of_evaluation, tmp_path, imports=imports, env=WITHOUT_VALUES)
@@ -276,6 +285,7 @@ def with_sharded_trainer(folder):
     assert seqsync.torch.explain(model).split_share > 0.9
 
 
+@pytest.mark.prerelease
 @needs("transformers", "5.0", "this form of its options")
 def test_trainer_with_fsdp(gpus, tmp_path):
     gpus(with_sharded_trainer, tmp_path, imports=["transformers.trainer"])

@@ -88,7 +88,7 @@ def peak_with_steps_in_hooks(folder):
     return torch.cuda.max_memory_allocated() / sum(p.nbytes for p in optimizers)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_large_gradients_wait_on_the_host(gpus, tmp_path):
     gpus(with_gradients_on_the_host, tmp_path)
 

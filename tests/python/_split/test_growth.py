@@ -467,6 +467,7 @@ OTHERS = (
 )
 
 
+@pytest.mark.thorough
 def test_containers_that_are_large_on_one_rank(launch):
     launch(
         compare,
@@ -475,7 +476,7 @@ def test_containers_that_are_large_on_one_rank(launch):
     )
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("sizes", [(6, 9), (127, 254)], ids=["small", "growing"])
 def test_containers_of_any_size(launch, sizes):
     launch(compare, 2, cases("DDP", sizes, *OTHERS, *USUAL))
@@ -488,12 +489,12 @@ def test_a_short_batch_beside_a_turn(launch, monkeypatch):
     launch(compare, 2, [(wrapper, expecting(whole=True)(loop)) for wrapper, loop in loops])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_very_large_containers(launch):
     launch(compare, 2, cases("DDP", (7_000, 5_000), appended, read_in_part))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.6", "FSDP2 on CPUs")
 def test_fsdp(launch):
     launch(compare, 2, cases("FSDP2", (300, 200), read_in_part, read_late))
@@ -505,12 +506,12 @@ def test_gpus(gpus, tmp_path):
     gpus(compare_on_gpus, tmp_path, 2, cases("DDP", (300, 200), *loops))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_compiled_code(launch):
     launch(compare, 2, cases("DDP", (300, 200), read_by_compiled_code))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_busy_thread_breaks_no_search(launch):
     launch(compare, 2, cases("DDP", (40, 50), beside_a_busy_thread))
 
@@ -552,7 +553,7 @@ def warnings_with_a_long_history():
     return run(loop, "DDP").warnings
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_one_warning_names_a_container_that_takes_most_of_a_step(launch):
     for (text,) in launch(warnings_with_a_long_history):
         assert text.startswith("history has 500,000 entries")

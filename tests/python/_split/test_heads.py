@@ -171,11 +171,13 @@ USUAL = Chunks, LoraInPlaceOnChunks, Codebooks
 OTHERS = JoinedChunks, WriteBetweenChunks, Lora, CodebooksAsSamples, CodebooksOfOneLayer
 
 
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_ddp(launch):
     launch(compare, 2, cases("DDP", [*USUAL, *OTHERS, ComputedCodebooks]))
 
 
+@pytest.mark.prerelease
 @needs("torch", "2.6", "FSDP2 on CPUs")
 def test_sharded_weights(launch, with_deepspeed):
     launch(compare, 2, cases("FSDP2", USUAL) + cases("FSDP1", [Chunks]) + cases("ZeRO-3", USUAL))
@@ -217,6 +219,7 @@ def musicgen(job):
     job.train(model, step, steps=2)
 
 
+@pytest.mark.prerelease
 def test_musicgen(launch):
     launch(compare, 2, [("DDP", musicgen)])
 
@@ -238,6 +241,7 @@ def lora_of_peft(folder):
         return {"LoRA": trainer_runs.trained(trainer)}
 
 
+@pytest.mark.prerelease
 def test_a_lora_of_peft_on_padded_batches(launch, tmp_path):
     launch(trainer_runs.compare, lora_of_peft, tmp_path)
 
@@ -254,5 +258,6 @@ def evaluation(job):
         assert copy.expired()
 
 
+@pytest.mark.prerelease
 def test_an_evaluation_leaves_no_copy_of_the_head(launch):
     launch(compare, 2, [("DDP", evaluation)])

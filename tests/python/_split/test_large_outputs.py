@@ -25,6 +25,7 @@ import seqsync
 
 pytestmark = pytest.mark.slow
 thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 
 
 class Layer(nn.Module):
@@ -274,7 +275,7 @@ def test_a_relay(launch):
     launch(with_small_limits, compare, 2, [("DDP", Loop("write", "read"))])
 
 
-@thorough
+@prerelease
 def test_habits_on_three_ranks(launch):
     loops = (
         *HABITS,
@@ -333,7 +334,7 @@ def read_with_an_extension(folder):
     loss.backward()
 
 
-@thorough
+@prerelease
 def test_a_cpp_extension_reads_and_writes_them(launch, tmp_path):
     (tmp_path / "reader.cpp").write_text(EXTENSION)
     launch(with_small_limits, read_with_an_extension, tmp_path)
@@ -393,6 +394,6 @@ def peaks_with_maps(folder):
     return peak() / plain
 
 
-@thorough
+@prerelease
 def test_unread_maps_cost_only_their_shards(gpus, tmp_path):
     assert max(gpus(peaks_with_maps, tmp_path, env={"MOCK_GPU_WITHOUT_VALUES": "1"})) < 0.65

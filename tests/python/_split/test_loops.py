@@ -26,6 +26,7 @@ from seqsync.torch._split.backward import weight_hooks
 pytestmark = pytest.mark.slow
 
 thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 COMMON = *loops.FOR_ALL_WRAPPERS, *states.FOR_ALL_WRAPPERS
 
 
@@ -91,6 +92,7 @@ def test_fsdp(launch):
     launch(compare, 2, cases("FSDP2", *functions))
 
 
+@pytest.mark.cases(prerelease=["ZeRO-2-", "ZeRO-3-"])
 @thorough
 @pytest.mark.xdist_group("frameworks")
 @pytest.mark.parametrize(
@@ -107,7 +109,7 @@ def test_zero(launch, with_deepspeed, wrapper, functions):
     launch(compare, 2, cases(wrapper, *functions))
 
 
-@thorough
+@prerelease
 @pytest.mark.parametrize("wrapper", ["accelerate", "Fabric"])
 def test_prepared_models(launch, wrapper):
     if wrapper == "Fabric":
@@ -116,7 +118,7 @@ def test_prepared_models(launch, wrapper):
     launch(compare, 2, cases(wrapper, *functions, weights.clip_in_each_microbatch))
 
 
-@thorough
+@prerelease
 @needs_fsdp
 @pytest.mark.parametrize("workers, size", [(3, 3), (4, 2)])
 def test_more_ranks(launch, workers, size):
@@ -137,7 +139,7 @@ def test_a_training_call_of_one_rank_runs_whole(launch):
     launch(_alone)
 
 
-@thorough
+@prerelease
 @needs("torch", "2.12", "compiling a split model")
 def test_compiled_models(launch):
     launch(compare, 2, cases("DDP", *loops.COMPILED))
@@ -148,7 +150,7 @@ def _with_memory_options():
     compare(2, cases("DDP", loops.with_tiles))
 
 
-@thorough
+@prerelease
 @needs("torch", "2.12", "tiles")
 def test_tiles_and_kept_attention(launch):
     launch(_with_memory_options)
@@ -200,7 +202,7 @@ def _slow_loss():
     return lines, probes["counts"]
 
 
-@thorough
+@prerelease
 def test_slow_code_after_the_call_gets_a_replay_while_it_lasts(launch):
     lines, counts = launch(_slow_loss)[0]
     assert "outlasts a forward pass" in lines[1]

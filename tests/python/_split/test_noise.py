@@ -88,6 +88,7 @@ def _replays(folder, count):
         assert torch.tensor(job.log).isfinite().all()
 
 
+@pytest.mark.prerelease
 def test_replays_in_bf16_raise_no_alarm(gpus, tmp_path):
     """Four small models make SEQSYNC_TEST_STEPS, and one with 30 layers a tenth of them."""
     gpus(_replays, tmp_path, int(os.environ.get("SEQSYNC_TEST_STEPS", 10)), env=NOISY)

@@ -51,6 +51,7 @@ from seqsync.torch._transport.group import Group
 pytestmark = pytest.mark.slow
 
 thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 needs_fsdp = needs("torch", "2.6", "FSDP2 on CPUs")
 ALONE = "other ranks do not (make the call|run it)"
 
@@ -105,7 +106,7 @@ def one_call_at_two_lines(job):
             validate(job, model, tokens=200)
 
 
-@pytest.mark.parametrize("size", [2, pytest.param(4, marks=thorough)])
+@pytest.mark.parametrize("size", [2, pytest.param(4, marks=prerelease)])
 def test_offers_match_by_their_line(launch, size):
     def main():
         with threshold("20"):
@@ -342,6 +343,7 @@ def test_an_offered_call_falls_back_while_a_rank_still_plans(launch):
     launch(compare_with_a_slow_plan, [("DDP", effects_that_a_turn_cannot_have)])
 
 
+@pytest.mark.cases(prerelease=["4"])
 @thorough
 @pytest.mark.parametrize("workers", [2, 4])
 def test_an_offered_call_falls_back(launch, workers):
@@ -431,7 +433,7 @@ def large_logits_on_one_rank(job):
     dist.barrier()
 
 
-@thorough
+@prerelease
 def test_whole_calls_are_cheap(launch):
     launch(compare, 2, [("DDP", short_calls), ("DDP", large_logits_on_one_rank)])
 
@@ -453,6 +455,7 @@ def collective_in_some_calls(job):
         job.log.append(model(job.batch(), reports=True).std().item())
 
 
+@pytest.mark.cases(prerelease=["2"])
 @thorough
 @pytest.mark.parametrize("workers", [2, 4])
 def test_an_obstacle_costs_only_what_it_must(launch, workers):
@@ -500,7 +503,7 @@ class Calls:
         job.step(model)
 
 
-@thorough
+@prerelease
 @pytest.mark.parametrize("workers", [2, 4])
 def test_each_kind_of_call_on_all_ranks_or_on_some(launch, workers):
     wrappers = "none", "DDP", "replicate", *["FSDP1", "FSDP2"] * has("torch", "2.6")
@@ -711,7 +714,7 @@ def model_with_a_queue_for_its_thread(job):
     job.log.append(job.nets[0].ready.qsize())
 
 
-@thorough
+@prerelease
 def test_a_model_with_a_harmless_queue_is_split(launch):
     cases = [(wrapper, model_with_a_pool_of_buffers) for wrapper in ("DDP", "FSDP2")]
     launch(compare_all_lengths, [*cases, ("DDP", model_with_a_queue_for_its_thread)])

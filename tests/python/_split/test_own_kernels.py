@@ -147,7 +147,7 @@ def with_an_extension(folder):
         run(by_process, "DDP")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_cpp_extension_runs_on_whole_tensors(launch, tmp_path):
     (tmp_path / "powers.cpp").write_text(EXTENSION)
     launch(with_an_extension, tmp_path)

@@ -29,6 +29,7 @@ import seqsync
 
 pytestmark = pytest.mark.slow
 thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 
 WRAPPERS = "DDP", *["FSDP2"] * has("torch", "2.6")
 
@@ -41,7 +42,7 @@ def test_all_places(launch):
     launch(compare, 2, [("DDP", loop)])
 
 
-@thorough
+@prerelease
 def test_only_a_new_closure_needs_a_replay(launch):
     def main():
         places = {x: [y for y in places_for(x) if y != "closure"] for x in READERS}
@@ -59,24 +60,24 @@ def test_only_a_new_closure_needs_a_replay(launch):
 
 @pytest.mark.parametrize(
     "workers, size, count",
-    [(2, 2, 2), pytest.param(2, 2, 12, marks=thorough), pytest.param(3, 3, 4, marks=thorough)],
+    [(2, 2, 2), pytest.param(2, 2, 12, marks=prerelease), pytest.param(3, 3, 4, marks=prerelease)],
 )
 def test_drawn_changes(launch, workers, size, count):
     launch(compare, size, drawn(seeds_from(100 * count, count), WRAPPERS), workers=workers)
 
 
-@thorough
+@prerelease
 def test_drawn_changes_in_two_groups(launch):
     launch(compare, 2, drawn(seeds_from(0, 4), WRAPPERS), workers=4)
 
 
-@thorough
+@prerelease
 @needs("torch", "2.12", "capturing sharded tensors")
 def test_drawn_changes_with_compiled_layers(launch):
     launch(compare, 2, drawn(seeds_from(20, 2), WRAPPERS, compiler="aot_eager"))
 
 
-@thorough
+@prerelease
 @pytest.mark.xdist_group("frameworks")
 def test_drawn_changes_with_zero(launch, with_deepspeed):
     launch(compare, 2, drawn(seeds_from(30, 3), ("ZeRO-1", "ZeRO-2", "ZeRO-3")))
@@ -87,7 +88,7 @@ def compare_on_gpus(folder, cases):
     compare(2, cases, "cuda")
 
 
-@thorough
+@prerelease
 def test_drawn_changes_on_gpus(gpus, tmp_path):
     cases = [("DDP", present.norms_in_two_calls), ("FSDP2", KeysOfTheFirstCall(True, True))]
     gpus(compare_on_gpus, tmp_path, [*cases, *drawn(seeds_from(40, 6), WRAPPERS)])
@@ -98,7 +99,7 @@ def test_checkpointed_norms_and_hooks_get_all_their_updates(launch):
     launch(compare, 2, [("DDP", x) for x in (*loops, present.hooks_in_several_passes)])
 
 
-@thorough
+@prerelease
 def test_a_removed_hook_does_not_run_again(launch):
     def main():
         lines, _ = compare(2, [("DDP", RemovedHook()), ("DDP", RemovedHook(ranks=(0,)))])
@@ -123,7 +124,7 @@ def test_a_checkpoint_reads_a_large_result_of_a_later_call(launch):
     "loops",
     [
         [KeysOfTheFirstCall(has_checkpoints=True, has_units=True)],
-        pytest.param([KeysOfTheFirstCall(x, False) for x in (False, True)], marks=thorough),
+        pytest.param([KeysOfTheFirstCall(x, False) for x in (False, True)], marks=prerelease),
     ],
     ids=["units", "root"],
 )

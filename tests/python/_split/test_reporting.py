@@ -23,6 +23,7 @@ from seqsync.torch._split.reporting import sending
 from seqsync.torch._split.reporting.training import Training
 
 thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 LONG = 200
 SHORT = 20
 
@@ -102,7 +103,7 @@ def test_a_run_is_one_row(launch):
     launch(_figures, "DDP")
 
 
-@thorough
+@prerelease
 def test_each_node_shows_all_groups(ranks, tmp_path):
     def main():
         gloo(tmp_path)
@@ -175,7 +176,7 @@ def _lone_work():
     dist.barrier()
 
 
-@thorough
+@prerelease
 def test_a_rank_that_works_alone_says_so(launch):
     launch(_lone_work)
 

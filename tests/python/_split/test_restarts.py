@@ -27,15 +27,16 @@ from seqsync._holds import gate
 
 pytestmark = pytest.mark.slow
 thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 
 
-@thorough
+@prerelease
 @pytest.mark.parametrize("workers", [2, 4])
 def test_restarts_at_random_times(launch, tmp_path, workers):
     launch(with_random_restarts, tmp_path, 2, [("DDP", x) for x in HABITS], workers=workers)
 
 
-@thorough
+@prerelease
 @needs("torch", "2.6", "FSDP2 on CPUs")
 def test_restarts_with_sharded_weights(launch, tmp_path, with_deepspeed):
     habits = loops.accumulation, loops.gather_in_some_steps
@@ -43,7 +44,7 @@ def test_restarts_with_sharded_weights(launch, tmp_path, with_deepspeed):
     launch(with_random_restarts, tmp_path, 2, cases, workers=4)
 
 
-@thorough
+@prerelease
 def test_restarts_on_gpus(gpus, tmp_path):
     gpus(with_random_restarts, tmp_path, 2, [("DDP", x) for x in HABITS[:4]], "cuda")
 
@@ -62,7 +63,7 @@ def test_crashes_between_calls(launch, tmp_path):
     launch(with_crashes, tmp_path)
 
 
-@thorough
+@prerelease
 def test_crashes_on_gpus(gpus, tmp_path):
     gpus(with_crashes, tmp_path, "cuda")
 
@@ -94,7 +95,7 @@ def with_a_private_daemon(folder):
     return stop_inside_a_turn(kill_private_daemon)
 
 
-@thorough
+@prerelease
 def test_a_private_daemon_is_started_again(launch, place):
     for text in launch(with_a_private_daemon, place.folder):
         assert f"leaves its log in {place.folder}/seqsync-" in text and "journalctl" not in text

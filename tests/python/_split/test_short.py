@@ -22,7 +22,7 @@ from seqsync._session import Session
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._split.short.tokens import TokenCounts, sizes_of
 
-thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 needs_fsdp = needs("torch", "2.6", "FSDP2 on CPUs")
 
 
@@ -45,7 +45,7 @@ def test_only_long_batches_get_a_turn(launch):
     assert any("runs batches of up to 160 tokens whole" in x for x in results[0][0])
 
 
-@thorough
+@prerelease
 @needs_fsdp
 @pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
 def test_replays_further_calls_and_logits(launch, wrapper):
@@ -56,7 +56,7 @@ def test_replays_further_calls_and_logits(launch, wrapper):
     assert with_logits["steps"][1:3] == [["OwnLogits"], ["Sharded", "OwnLogits"]]
 
 
-@thorough
+@prerelease
 @pytest.mark.xdist_group("frameworks")
 def test_zero(launch, with_deepspeed):
     functions = short.mixed, short.mixed_in_a_replay, short.two_calls
@@ -67,7 +67,7 @@ def test_zero(launch, with_deepspeed):
         assert with_logits["steps"][1] == ["Sharded"] * 2  # whole logits would raise the peak
 
 
-@thorough
+@prerelease
 @needs_fsdp
 def test_groups_with_sharded_weights_make_as_many_passes(launch):
     results = launch(compare, 2, cases("DDP", short.mixed) + cases("FSDP2", short.mixed), workers=4)
@@ -82,7 +82,7 @@ def _beside_turns(functions):
         compare(2, cases("DDP", *map(expecting(whole=True), functions)))
 
 
-@thorough
+@prerelease
 @pytest.mark.parametrize(
     "functions",
     [(*loops.FOR_ALL_WRAPPERS, *loops.WITHOUT_ZERO), (*states.FOR_ALL_WRAPPERS, *states.FOR_DDP)],

@@ -151,11 +151,12 @@ def by_quarter(costs):
 
 
 def case(wrapper, workers):
-    marks = [] if (wrapper, workers) == ("DDP", 2) else [pytest.mark.thorough]
+    marks = [] if (wrapper, workers) == ("DDP", 2) else [pytest.mark.prerelease]
     marks += [pytest.mark.xdist_group("frameworks")] * wrapper.startswith("ZeRO")
     return pytest.param(wrapper, workers, marks=marks)
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("wrapper, workers", [case(x, n) for x in EVENTS for n in (2, 4)])
 def test_a_job_with_late_events(request, launch, wrapper, workers):
     if wrapper.startswith("ZeRO"):

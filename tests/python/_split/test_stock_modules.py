@@ -28,7 +28,7 @@ from seqsync.torch._models.counts import counting
 
 pytestmark = pytest.mark.slow
 
-thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 WIDTH = 16
 SAMPLES = 3
 
@@ -362,7 +362,7 @@ def all_cases(name, seed):
 FAST = [name for name in STOCK if name.startswith(("encoder", "layer", "transformer", "attention"))]
 
 
-@pytest.mark.parametrize("compare", [pytest.param(under_variable, marks=thorough), parallelized])
+@pytest.mark.parametrize("compare", [pytest.param(under_variable, marks=prerelease), parallelized])
 def test_fast_paths_of_eval_mode(launch, compare):
     launch(compare, [Case(name, "eval", "off", has_padding=True) for name in FAST])
 
@@ -381,7 +381,7 @@ def paired_cases(number, name, seed):
     return [Case(name, *mode, next(has_padding), seed) for mode in modes]
 
 
-@thorough
+@prerelease
 @pytest.mark.parametrize("part", range(2))
 @pytest.mark.parametrize("seed", seeds_from(1, 1))
 def test_all_modules_in_pairs_of_modes(launch, seed, part):
@@ -427,7 +427,7 @@ def captured(names, how):
         assert_same_values(case, run(case, split, 0), run(case, compiled, 0))
 
 
-@thorough
+@prerelease
 @needs("torch", "2.12", "compiled layers")
 @pytest.mark.parametrize("how", ["compile", "tiles"])
 def test_fast_paths_under_dynamo(launch, how):

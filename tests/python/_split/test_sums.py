@@ -28,6 +28,7 @@ from seqsync._holds import gate
 pytestmark = pytest.mark.slow
 
 thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 NET_BYTES = 4 * 10 * (WIDTH + 1) * WIDTH  # of the gradients of a `Net`
 
 
@@ -115,7 +116,7 @@ def test_the_daemon_sums_unless_the_script_has_its_own_way(launch):
     assert line.endswith("; the daemon sums the gradients")
 
 
-@thorough
+@prerelease
 @pytest.mark.oldest
 @pytest.mark.parametrize("workers", [2, 4])
 def test_options_of_ddp(launch, workers):
@@ -133,7 +134,7 @@ def long_on_one_rank(job):
         job.step(model)
 
 
-@thorough
+@prerelease
 def test_short_steps_beside_a_group_with_turns(launch, monkeypatch):
     monkeypatch.setenv("SEQSYNC_SPLIT_ABOVE", "100")
     check_sums(launch, {long_on_one_rank: 4}, workers=4)
@@ -183,7 +184,7 @@ def test_a_small_quota_is_left_to_the_turns(launch, monkeypatch):
     assert "has Gloo sum the gradients from now on" in line
 
 
-@thorough
+@prerelease
 def test_all_types_between_nodes(ranks, tmp_path):
     def main():
         gloo(tmp_path)
@@ -247,7 +248,7 @@ def test_a_job_fails_when_one_rank_has_all_sums(launch, last_call):
     launch(main)
 
 
-@thorough
+@prerelease
 @pytest.mark.parametrize("node", [0, 1])
 def test_a_sum_survives_the_crash_of_a_daemon(launch, tmp_path, node):
     def crash_in_sum(service):

@@ -51,7 +51,7 @@ def test_ddp_and_averaging_by_hand(launch):
     launch(compare_turns, [(in_ddp, {"transport": "device"}), (by_hand, {})])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_groups(launch):
     launch(compare_turns, [(in_ddp, {"cp_size": 2}), (by_hand, {"cp_size": 1})], workers=4)
 

@@ -20,6 +20,7 @@ from seqsync.torch._split.outputs.route import OutputRoute
 
 pytestmark = pytest.mark.slow
 thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 
 
 class Net(nn.Module):
@@ -234,6 +235,7 @@ def test_large_results(launch):
     launch(with_small_limits, *on_ddp(Sharing(names), writes_to_lists, Hooks()))
 
 
+@pytest.mark.cases(prerelease=["False"])
 @thorough
 @pytest.mark.oldest
 @pytest.mark.parametrize("is_large", [False, True])
@@ -261,7 +263,7 @@ def test_logits_that_share_memory(launch):
     launch(with_small_limits, *on_ddp(*loops))
 
 
-@thorough
+@prerelease
 @pytest.mark.parametrize("is_large", [False, True])
 def test_backward_hooks(launch, is_large):
     launch(*[with_small_limits][:is_large], *on_ddp(Hooks(), Hooks("replay"), hook_in_a_derivative))

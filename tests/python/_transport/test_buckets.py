@@ -280,13 +280,13 @@ def all_cases(device):
         assert not seen["syncs"]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_means_arrive_during_the_pass_over_gloo(ranks):
     ranks(all_cases, "cpu")
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_means_arrive_during_the_pass_on_gpus(gpus):
     gpus(all_cases, "cuda")

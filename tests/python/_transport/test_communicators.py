@@ -87,12 +87,12 @@ def on_two_nodes(folder):
     assert seen["written"] <= 3 * x.nbytes  # two are for its strides
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_exchange_takes_a_communicator_of_its_own_ranks(gpus, tmp_path):
     gpus(with_small_buckets, on_two_nodes, tmp_path, nodes=2, workers=4)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_head_groups_within_a_node(gpus):
     gpus(with_small_buckets, random_layers, 14, "cuda", workers=4)
 
@@ -118,7 +118,7 @@ def separate_calls(folder):
     assert list(communicator._backends) == opened
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_separate_opens_its_communicators_before_it_splits_a_call(gpus, tmp_path):
     gpus(separate_calls, tmp_path, nodes=2, workers=4)
 
@@ -154,7 +154,7 @@ def thread_without_its_gpu(folder):
         threads(folder)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_mock_notices_a_thread_on_another_gpu(gpus, tmp_path):
     with pytest.raises(pytest.fail.Exception, match=r"rank 1: \w+ opens a context on GPU 0"):
         gpus(thread_without_its_gpu, tmp_path)

@@ -36,9 +36,9 @@ from seqsync.torch._transport.host import HostTransport
         (1, 1),
         (1, 2),
         (1, 3),
-        pytest.param(2, 4, marks=pytest.mark.thorough),
-        pytest.param(1, 4, marks=pytest.mark.thorough),
-        pytest.param(2, 5, marks=pytest.mark.thorough),
+        pytest.param(2, 4, marks=pytest.mark.prerelease),
+        pytest.param(1, 4, marks=pytest.mark.prerelease),
+        pytest.param(2, 5, marks=pytest.mark.prerelease),
     ],
 )
 def test_random_layers_have_the_numbers_of_one_process(ranks, nodes, workers):
@@ -90,7 +90,7 @@ def models(folder):
             assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.parametrize("nodes, workers", [(1, 3), (2, 4)])
 def test_models(ranks, tmp_path, nodes, workers):
@@ -115,12 +115,12 @@ def rank_without_tokens():
         assert_close(model(*inputs), reference(*inputs), 2e-2)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_rank_without_tokens_has_the_dtype_of_autocast(ranks):
     ranks(rank_without_tokens, workers=3)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_buckets_leave_in_one_order_and_overlap(ranks):
     ranks(buckets_in_one_order, workers=3)
 
@@ -144,7 +144,7 @@ def groups():
                 model.zero_grad(), reference.zero_grad()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_groups(ranks):
     ranks(groups, nodes=2, workers=4)
 
@@ -184,7 +184,7 @@ def placed():
     assert moved[0] == moved[1]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_plan_keeps_a_sample_on_one_node_where_it_fits(ranks):
     ranks(placed, nodes=2, workers=4)
 
@@ -199,7 +199,7 @@ def shares(frozen):
     return len(step.indices)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_parameters_without_buckets_count_as_work(ranks):
     """As those of FSDP do."""
     assert ranks(shares, True) == ranks(shares, False) == pytest.approx([300, 300], abs=3)
@@ -237,7 +237,7 @@ def options():
             step.gather(wrong)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_options_without_a_fused_kernel_are_staged_and_mistakes_are_errors(ranks):
     ranks(options)
 
@@ -257,7 +257,7 @@ def stopped(pids, failed):
     return str(caught.value)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_rank_that_stops_in_a_collective_is_named(ranks):
     processes = torch.multiprocessing.get_context("fork")
     shared = processes.Array("i", 3), processes.Barrier(2)

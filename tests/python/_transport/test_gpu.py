@@ -58,7 +58,7 @@ def without_uploads():
             random_layers(6, "cuda")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_mock_notices_planted_faults(gpus):
     with pytest.raises(pytest.fail.Exception, match=r"race: .* is not ordered after NCCL's"):
         gpus(without_waits)
@@ -76,7 +76,7 @@ def kernels_without_flash():
     buckets_in_one_order("cuda")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("nodes, workers", [(1, 3), (2, 4)])
 def test_the_explicit_api(gpus, nodes, workers):
     gpus(kernels, nodes=nodes, workers=workers)
@@ -88,12 +88,12 @@ def dtypes():
     checksums_of_every_dtype("cuda")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_every_dtype(gpus):
     gpus(dtypes)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_block_swapping_reads_no_offloaded_weight_in_full(gpus):
     gpus(block_swapping)
 
@@ -152,7 +152,7 @@ def models():
         model(torch.arange(40, device="cuda").roll(rank() // 3)[None])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_both_paths_of_parallelize(gpus):
     gpus(models, nodes=2, workers=4)
 
@@ -170,7 +170,7 @@ def verified():
         seqsync.torch.verify(model, step)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_verify(gpus):
     gpus(verified)
 
@@ -196,7 +196,7 @@ def sharded(folder):
         dist.destroy_process_group()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_fsdp2_on_the_backend_and_on_nccl(gpus, tmp_path):
     gpus(sharded, tmp_path)
 
@@ -281,10 +281,10 @@ def experts_in_ddp(folder):
     train_groups(model, reference, functools.partial(ddp, context=in_groups(model)), reference)
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "case", [one_model, two_models, after_a_ddp_encoder, partly_in_fsdp2, experts_in_ddp]
 )
-@pytest.mark.thorough
 def test_groups_with_unused_parameters_keep_one_order(gpus, tmp_path, case):
     gpus(with_small_buckets, case, tmp_path, workers=4)
 
@@ -294,7 +294,7 @@ def without_safeguard(case, safeguard, result, folder):
         with_small_buckets(case, folder)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "case, safeguard, result",
     [
@@ -330,7 +330,7 @@ def wrapped_groups(folder):
         train(model, model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_groups_in_ddp_fsdp2_and_hsdp(gpus, tmp_path):
     gpus(with_small_buckets, wrapped_groups, tmp_path, workers=4)
 
@@ -395,6 +395,7 @@ def change_of_weights(train, folder):
     return (parameters_to_vector(model.parameters()).cpu() - start).tolist()
 
 
+@pytest.mark.cases(prerelease=["with_trainer-transformers.trainer"])
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     "train, library", [(with_trainer, "transformers.trainer"), (with_lightning, "lightning")]
@@ -468,7 +469,7 @@ def first_steps():
     compare(model, inputs(2, 3, 5))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_random_states_and_a_default_device(gpus):
     gpus(first_steps)
 
@@ -481,7 +482,7 @@ def shared_gpu():
     assert not mock_gpu.counters()["collectives"]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_ranks_that_share_a_gpu_are_warned_and_staged(gpus):
     gpus(shared_gpu, env={"LOCAL_RANK": "0"})
 
@@ -503,12 +504,12 @@ def elastic():
     assert not mock_gpu.counters()["collectives"]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_elastic_job_is_staged(gpus):
     gpus(elastic)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_counts_of_a_layer_and_of_a_step(gpus):
     rows = gpus(count_rows, workers=4)[0]
     assert len(rows) > 15
@@ -524,7 +525,7 @@ def checked(port):
     return output.getvalue()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_check_passes_and_times_its_peers(gpus):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
@@ -546,7 +547,7 @@ def leaving():
     assert calls == [(links.whole.backend, True), (other.backend, True)], calls
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_rank_exits_only_after_its_collectives(gpus):
     gpus(leaving)
 
@@ -577,7 +578,7 @@ def hung():
     return status, said
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_rank_whose_gpu_hangs_is_named(gpus):
     variables = {"SEQSYNC_STEP_TIMEOUT": "14s"} | mock_gpu.settings(lag=0)
     results = gpus(hung, nodes=2, workers=3, env=variables, synchronizes=False)
@@ -603,7 +604,7 @@ def lone_reads():
     assert_close(on_host, reference(ids).logits.cpu())
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_one_rank_reads_logits_alone(gpus):
     gpus(lone_reads)
 
@@ -625,7 +626,7 @@ def with_separate_batches(folder):
         assert seqsync.torch.explain(model).split_calls
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_separate_batches(gpus, tmp_path):
     gpus(with_separate_batches, tmp_path, workers=3)
 
@@ -638,6 +639,6 @@ def generate():
     assert generation.share(actual.past_key_values) < 0.6
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_generation_with_a_sharded_cache(gpus):
     gpus(generate)

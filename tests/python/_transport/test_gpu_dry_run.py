@@ -27,7 +27,7 @@ def small_job(documents=1):
     return Job(model, [[[15360] * documents], [[16384] * documents]], ranks=2, warm_up=1)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_dry_run_counts_attention_its_plans_and_its_exchanges(gpus):
     from dry_run import costs, ranks, report
 
@@ -49,7 +49,7 @@ def test_the_dry_run_counts_attention_its_plans_and_its_exchanges(gpus):
         assert attention < sum(parts) < rows[f"llama, {side}: the same without cuDNN's plans"]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_with_more_gpus_than_heads_ulysses_forms_replicas(gpus):
     from dry_run import ranks, report
 
@@ -62,7 +62,7 @@ def test_with_more_gpus_than_heads_ulysses_forms_replicas(gpus):
     assert rows["llama: estimated step over Ulysses'"] == pytest.approx(own / (theirs / 2))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_repeated_layers_give_the_figures_of_all_layers(gpus):
     from dry_run import operations, ranks
     from dry_run.figures import Figures
@@ -125,7 +125,7 @@ def memory_of(events):
     return allocations.at_peak(events), least, allocations.pinned_bytes([5 * MIB, 8 * MIB])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_memory_is_that_which_the_allocators_reserve(gpus):
     (events,) = gpus(fragmented, workers=1, env=mock_gpu.settings(without_values=True))
     variables = build.environment() | {"CUDA_VISIBLE_DEVICES": "0"}

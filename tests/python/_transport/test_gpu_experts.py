@@ -123,7 +123,7 @@ def in_one_order(folder, ep_size, cp_size):
     unequal_groups(*on_gpus(folder, ep_size, cp_size))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("ep_size, cp_size", [(4, 2), (4, 4), (2, 4), (2, 2)])
 def test_experts_keep_one_order(gpus, pretrained, ep_size, cp_size):
     gpus(with_small_buckets, in_one_order, pretrained, ep_size, cp_size, workers=4)
@@ -138,7 +138,7 @@ def beside_buckets(folder):
     unequal_groups(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_experts_and_buckets_keep_one_order(gpus, pretrained):
     gpus(with_small_buckets, beside_buckets, pretrained, workers=4)
 
@@ -165,7 +165,7 @@ def with_a_wrong_order(folder):
         train(model, reference, text(1, 60), text(1, 37))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_mock_notices_experts_in_a_wrong_order(gpus, pretrained):
     words = r"orders differ(?=.* rank 0 is in all-reduce).* rank 1 is in a message"
     with pytest.raises(pytest.fail.Exception, match=words):
@@ -178,7 +178,7 @@ def in_bfloat16(folder):
     train(model, reference, text(2, 41, right=(0, 19)), tolerance=5e-2)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_grouped_kernel_takes_the_rows_of_a_rank(gpus, pretrained):
     gpus(with_small_buckets, in_bfloat16, pretrained, workers=4)
 
@@ -201,7 +201,7 @@ def under_trainer(folder, in_turns):
     return lora_run(folder / size, folder, sharding, added, True, use_cpu=False, save_strategy="no")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_trainer_keeps_one_order(gpus, launch_with_line, pretrained):
     expected = launch_with_line(
         lambda folder, added: lora_run(folder, pretrained, None, added, False), 2

@@ -67,7 +67,7 @@ def test_nccl_connects_right_after_the_cache_is_emptied(gpus):
     assert gpus(validates_first, "auto") == [{1}, {0}]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("split", ["heads", "keys"])
 def test_so_it_does_on_two_nodes(gpus, split):
     peers = gpus(validates_first, split, nodes=2, workers=4)
@@ -102,7 +102,7 @@ def planned_speeds(given=None):
     [
         ((300e9, 300e9), 2e11),
         ((300e9, 25e9), 2e10),
-        pytest.param((5e9, 5e9), 4e9, marks=pytest.mark.thorough),
+        pytest.param((5e9, 5e9), 4e9, marks=pytest.mark.prerelease),
     ],
 )
 def test_the_slowest_link_of_a_node_is_planned_for(gpus, links, planned):
@@ -110,7 +110,7 @@ def test_the_slowest_link_of_a_node_is_planned_for(gpus, links, planned):
     assert gpus(planned_speeds, env=env) == [(5e10, planned, 96)] * 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("workers", "of_gpu", "planned"),
     [(4, 50e9, 5e10), (4, 3e9, 1e10), (3, 1.25e9, 2e9), (2, 1.25e8, 1e8)],
@@ -121,7 +121,7 @@ def test_the_network_of_a_node_is_planned_for(gpus, workers, of_gpu, planned):
     assert [speeds[:2] for speeds in found] == [(planned, 2e11)] * workers
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_given_speeds_are_not_measured(gpus):
     given = Speeds(local_bandwidth=1e11)
     assert gpus(planned_speeds, given, env=mock_gpu.settings(link=5e9)) == [(5e10, 1e11, 0)] * 2
@@ -133,7 +133,7 @@ def calls_between_groups():
     return {call.kind for launch in trace.launches for call in launch.calls}
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_groups_do_not_connect_all_pairs_of_the_run(gpus):
     for kinds in gpus(calls_between_groups):
         assert "all-reduce" in kinds and not kinds & {"all-to-all", "send"}

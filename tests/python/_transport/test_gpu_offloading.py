@@ -16,7 +16,7 @@ from torch.autograd.graph import save_on_cpu
 
 import seqsync.torch
 
-pytestmark = [pytest.mark.slow, pytest.mark.thorough]
+pytestmark = [pytest.mark.slow, pytest.mark.prerelease]
 
 
 class HostCheckpoint(torch.autograd.Function):

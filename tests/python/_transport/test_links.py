@@ -88,7 +88,7 @@ def cuts():
     assert sorted(holders(model._seqsync.context)) == [[0], [1]]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_a_document_is_cut_only_where_that_pays(ranks):
     ranks(cuts, nodes=2)
@@ -108,7 +108,7 @@ def four_nodes():
     assert sorted(holders(context)) == [[0], [1], [2], [3]]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_whole_documents_are_also_weighed_against_ulysses(ranks):
     ranks(four_nodes, nodes=4, workers=4)
 
@@ -134,7 +134,7 @@ def on_a_host(host):
     return [line for _, line in results]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_a_link_is_measured_once_and_gives_the_bits_of_the_set_speed(tmp_path_factory):
     shared = {"WORLD_SIZE": "2", "MASTER_ADDR": "10.77.0.1"}
@@ -162,7 +162,7 @@ def regrouped():
     assert hardware.bandwidth(group, [0, 1]) == hardware._bandwidth == 125_000
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_known_speed_is_not_measured_again(ranks):
     ranks(regrouped, nodes=2)
 
@@ -182,7 +182,7 @@ def kv_bytes():
     assert others / kept == pytest.approx(3 / 2, rel=0.02)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_last_two_layers_keep_their_keys_for_the_backward_pass(ranks):
     ranks(kv_bytes, nodes=2)
 
@@ -221,7 +221,7 @@ def wire_formats():
     assert counts["bf16"] < 0.55 * counts["f32"] and counts["int8"] < 0.32 * counts["f32"]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_wire_formats_send_fewer_bytes_within_their_bounds(ranks):
     ranks(wire_formats, nodes=2)
 
@@ -241,7 +241,7 @@ def refusals(folder):
             (wrap(model) if wrap else model)(**text(1, 40)).loss.backward()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_wire_format_that_would_have_no_effect_is_refused(ranks, tmp_path):
     ranks(refusals, tmp_path)
 
@@ -258,6 +258,6 @@ def buckets_in_flight():
     assert sent[0] >= 3
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_small_model_sends_gradients_during_the_backward_pass(ranks):
     ranks(buckets_in_flight, nodes=2)

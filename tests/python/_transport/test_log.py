@@ -139,10 +139,11 @@ def counts(device, split):
         assert launched[:last_exchange].count("allreduce") >= 2 + 3, "few buckets overlap"
 
 
+@pytest.mark.cases(prerelease=["heads-1-2"])
 @pytest.mark.oldest
 @pytest.mark.parametrize(
     "split, nodes, workers",
-    [("heads", 1, 2), pytest.param("keys", 2, 4, marks=pytest.mark.thorough)],
+    [("heads", 1, 2), pytest.param("keys", 2, 4, marks=pytest.mark.prerelease)],
 )
 def test_round_trips_do_not_grow_with_the_depth(ranks, split, nodes, workers):
     ranks(counts, "cpu", split, nodes=nodes, workers=workers)
@@ -196,12 +197,13 @@ ALL = [
 ]
 
 
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_a_rank_that_diverges_or_fails_frees_the_others(ranks):
     ranks(mistakes, "cpu", "device", FEW, workers=3)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_every_divergence_is_an_error_over_gloo(ranks):
     ranks(mistakes, "cpu", "device", ALL)
 
@@ -213,12 +215,12 @@ def mistakes_with_a_store(folder, cases):
         mistakes("cpu", "daemon", cases)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_every_divergence_is_an_error_through_the_daemon(ranks, tmp_path):
     ranks(mistakes_with_a_store, tmp_path, ALL)
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_every_divergence_is_an_error_on_gpus(gpus):
     gpus(mistakes, "cuda", "auto", [*ALL, ("memory", "forward")])

@@ -231,7 +231,7 @@ def choices(function, is_whole):
     [
         in_pytorch,
         *(
-            pytest.param(x, marks=pytest.mark.thorough)
+            pytest.param(x, marks=pytest.mark.prerelease)
             for x in (in_libraries, in_transformers, in_diffusers)
         ),
     ],
@@ -275,7 +275,7 @@ def documents_and_heads():
     assert_runs(names.CUDNN, True, tiny(), text(3, 20), placement="whole", speeds=None)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_documents_and_uneven_heads(gpus):
     gpus(documents_and_heads, workers=3)
 
@@ -309,7 +309,7 @@ def slower_kernels():
         assert_runs(names.FLASH_3, True, layer(), tokens())
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_slower_kernel_warns_once_and_the_planner_avoids_it(gpus):
     gpus(slower_kernels, nodes=2)
 
@@ -367,7 +367,7 @@ def dropout():
     assert_runs(names.EFFICIENT, False, model, documents, dtype=torch.float32, split="heads")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_dropout_stays_on_the_gpu_with_one_mask_in_both_passes(gpus):
     gpus(dropout)
 
@@ -406,7 +406,7 @@ def unequal_gpus():
             assert_close(seqsync.torch.whole(model(sample).sample), reference(sample).sample, 5e-2)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_builds_for_inference_and_unequal_gpus(gpus):
     gpus(unusual_setups)
     gpus(unequal_gpus, env=[mock_gpu.settings(capability=each) for each in (80, 90)])

@@ -36,7 +36,7 @@ def profiled(transport):
     assert counts["seqsync::attention"] == 3 * model.config.num_hidden_layers
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.parametrize("transport", ["daemon", "device"])
 def test_a_step_has_all_ranges_only_while_the_profiler_runs(ranks, transport):

@@ -26,7 +26,7 @@ from seqsync._holds import gate
 from seqsync._library import NATIVE
 
 pytestmark = pytest.mark.slow
-thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 
 
 def seqctl(service, node, *words):
@@ -138,7 +138,7 @@ class TwoRuns:
         assert self.has_ended.wait(DEADLINE)
 
 
-@thorough
+@prerelease
 @pytest.mark.parametrize(
     ("place", "node", "ending", "cause"),
     [
@@ -155,7 +155,7 @@ def test_a_late_run_holds_up_no_other(ranks, tmp_path, place, node, ending, caus
     ranks(TwoRuns(tmp_path, place, node, ending, cause).main, workers=4)
 
 
-@thorough
+@prerelease
 @pytest.mark.parametrize(("node", "is_named"), [(0, True), (1, True), (0, False)])
 def test_a_run_starts_while_a_daemon_is_away(launch, tmp_path, node, is_named):
     """Rank 0 is on the node that does not coordinate, unless it finds its socket by default."""
@@ -188,7 +188,7 @@ def test_a_run_starts_while_a_daemon_is_away(launch, tmp_path, node, is_named):
     launch(main)
 
 
-@thorough
+@prerelease
 @pytest.mark.parametrize("node", [0, 1])
 def test_a_paused_run_has_not_failed_and_can_be_cancelled(launch, tmp_path, node):
     def main():
@@ -244,7 +244,7 @@ def fill_quota(room):
     return session
 
 
-@thorough
+@prerelease
 def test_the_job_is_opened_again_after_a_full_quota(launch, tmp_path):
     def shown(service):
         jobs = json.loads(seqctl(service, dist.get_rank(), "--json", "jobs"))["jobs"]

@@ -12,7 +12,7 @@ import pytest
 from _sharded.kernels.libraries import Libraries
 from result_rows import print_rows, regressions
 
-pytestmark = [pytest.mark.thorough, pytest.mark.slow]
+pytestmark = [pytest.mark.prerelease, pytest.mark.slow]
 
 
 def assert_no_regression(rows):

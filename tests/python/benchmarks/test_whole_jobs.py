@@ -111,7 +111,7 @@ def run_once(*options):
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_wan_trains_on_a_clip_for_which_its_vae_does_not_fit():
     output = run_once("--only=wan", "--length=4", "--memory=21504")
     assert "plain on 2: out of memory at `latents = vae.encode" in output
@@ -119,7 +119,7 @@ def test_wan_trains_on_a_clip_for_which_its_vae_does_not_fit():
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_two_gpus_halve_the_activations_of_a_whole_job(tmp_path):
     path = tmp_path / "rows.json"
     run_once("--only=sft", "--json", path)

@@ -137,7 +137,7 @@ def test_jobs_fits_120_columns_with_the_whole_reason(shared):
     assert reason in shared.seqctl("jobs", "-o", "wide")[0]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_reason_for_a_stall_is_below_its_row(shared):
     name = shared.start("12345678.0", (0, 0))
     with stopped([shared.ranks[name][1].pid]):
@@ -162,7 +162,7 @@ def test_all_private_daemons_are_found(place, user):
 
 
 @without_service
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_suspended_daemons_hide_no_other(place, user):
     name = user.start("12.0")
     awake = place.processes()

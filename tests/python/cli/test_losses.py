@@ -49,7 +49,7 @@ def test_any_host_gives_a_valid_name():
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_killed_rank_draws_no_advice_about_training_calls(place):
     script = f"""
         sys.path.append({str(Path(__file__).parents[1])!r})

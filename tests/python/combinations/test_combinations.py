@@ -52,7 +52,7 @@ def train_and_compare(combination):
     assert (report.split_calls == 0) == bool(combination.stays_whole), str(report)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "combination",
     [
@@ -102,6 +102,6 @@ def train_with_a_doubled_gradient():
         training.assert_as_in_one_process(combination, result)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_widest_tolerance_notices_one_doubled_gradient(launch):
     launch(train_with_a_doubled_gradient)

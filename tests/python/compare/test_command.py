@@ -52,8 +52,8 @@ def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place, c
     assert not re.search("/|trainer|a-secret", json.dumps(report))
 
 
+@pytest.mark.prerelease
 @pytest.mark.slow
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "split, options", [(None, ["teacher"]), ("auto:4", ["fsdp"])], ids=["variable", "option"]
 )
@@ -77,8 +77,8 @@ def test_auto_finds_its_limit_on_gpus(start, finish, place):
     assert re.search(r"6 of 6 batches were split.* up to 4 of the 6 .* is \d+ tokens", output)
 
 
+@pytest.mark.prerelease
 @pytest.mark.slow
-@pytest.mark.thorough
 def test_auto_reports_by_the_users_own_limit(start, finish, place):
     place.environment["SEQSYNC_SPLIT_ABOVE"] = "80"
     output = finish(start(sys.executable, TRAINER, split="auto"), 0)
@@ -108,6 +108,7 @@ def test_a_terminal_has_one_line_for_a_run(start):
     assert "plain run: starting\r\x1b[Kseqsync-compare: plain run: 0 of 3 steps" in output
 
 
+@pytest.mark.cases(prerelease=["rate", "scale", "clipped-scale", "scale-in-zero", "sample"])
 @pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.parametrize(
@@ -127,13 +128,14 @@ def test_a_planted_fault_is_named(compare, place, fault, text):
     assert len(report_in(place)["runs"]) == 3
 
 
+@pytest.mark.prerelease
 @pytest.mark.slow
-@pytest.mark.thorough
 def test_samples_from_a_split_encoder_are_judged_by_the_numbers(start, finish):
     output = finish(start(sys.executable, TRAINER, "teacher", "latents", split="auto"), 0)
     assert "The samples are not bitwise equal" in output and "second plain run" not in output
 
 
+@pytest.mark.cases(prerelease=["right"])
 @pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.parametrize(
@@ -146,6 +148,7 @@ def test_amplified_rounding_is_told_from_a_fault(start, finish, place, options, 
     assert report_in(place)["judged_runs"][-1]["name"] == "perturbed run"
 
 
+@pytest.mark.cases(prerelease=["zero", "lora", "bf16"])
 @pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["fsdp", "zero", "lora", "bf16"])
@@ -155,6 +158,7 @@ def test_other_ways_to_train_are_the_same(compare, place, kind):
     assert [step["batches"] for step in report_in(place)["runs"][1]["steps"]] == [2, 2, 2]
 
 
+@pytest.mark.cases(prerelease=["ddp", "fsdp"])
 @pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["ddp", "fsdp", "zero"])
@@ -173,6 +177,7 @@ def test_other_dropout_masks_lead_to_runs_without_dropout(compare, place):
     assert report["judged_runs"][1]["steps"][0]["gradient_difference"] < 1e-5
 
 
+@pytest.mark.cases(prerelease=["own-step"])
 @pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.parametrize(
@@ -199,8 +204,8 @@ def test_a_plain_run_without_memory_is_a_result(compare, place):
     assert [run["ending"] for run in report_in(place)["runs"]] == ["out of memory", "stopped"]
 
 
+@pytest.mark.prerelease
 @pytest.mark.slow
-@pytest.mark.thorough
 def test_gpus_and_their_links_are_reported(start, finish, place):
     place.environment["CUDA_VISIBLE_DEVICES"] = "0,1"
     output = finish(start(*TORCHRUN, TRAINER, "cuda", "bf16", under=[MOCK_GPUS]), 0)

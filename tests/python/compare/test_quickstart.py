@@ -12,7 +12,7 @@ from transformers import AutoTokenizer
 TOP = Path(__file__).parents[3]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
-pytestmark = [pytest.mark.slow, pytest.mark.thorough]
+pytestmark = [pytest.mark.slow, pytest.mark.prerelease]
 
 
 def prepare_clone(folder):

@@ -110,6 +110,7 @@ def costly(wrapper):
     return pytest.param(wrapper, marks=[pytest.mark.thorough, *group])
 
 
+@pytest.mark.cases(prerelease=["DDP", "FSDP2", "ZeRO-2"])
 @pytest.mark.parametrize(
     "wrapper",
     [pytest.param("DDP", marks=pytest.mark.oldest), *map(costly, ["FSDP2", "ZeRO-2", "ZeRO-3"])],
@@ -135,7 +136,7 @@ def _sound_runs(folder, seeds):
     return verdicts(folder, "DDP", [(seed, "bfloat16", None) for seed in seeds], "cuda")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_sound_runs_on_noisy_gpus_are_the_same(gpus, tmp_path):
     """SEQSYNC_TEST_SEEDS chooses more runs. Each takes about 4 s."""
     seeds = list(seeds_from(1, 5))

@@ -45,7 +45,7 @@ def compare(launch_with_line, cases, groups):
     return lines
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 @pytest.mark.oldest
 @pytest.mark.parametrize("groups", [1, 2])
@@ -101,6 +101,7 @@ def test_subclasses(launch_with_line):
     assert len(compare(launch_with_line, cases, 1)) == 4
 
 
+@pytest.mark.cases(prerelease=["2"])
 @pytest.mark.thorough
 @pytest.mark.parametrize("groups", [1, 2])
 def test_several_trainers(launch_with_line, groups):
@@ -293,7 +294,7 @@ exec bash -c "${command//%n/0}"
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("launcher", LAUNCHERS)
 def test_launchers(place, launch_with_line, launcher):
     def one_process(folder, _):

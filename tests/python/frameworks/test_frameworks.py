@@ -73,7 +73,7 @@ def trainer(folder):
         assert_same_training(train)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_trainer_with_a_batch_for_each_rank(launched):
     launched(trainer, "transformers.trainer")
 
@@ -92,7 +92,7 @@ def compiling_trainer(folder):
     assert [x.stretches for x in seqsync.torch.explain(split).compiled] == [2]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.16", "compiling a split model")
 def test_trainer_with_torch_compile(launched):
     launched(compiling_trainer, "transformers.trainer")
@@ -175,7 +175,7 @@ def with_trl(folder):
     assert_same_training(sft)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_trl(launched):
     launched(with_trl, *(f"trl.trainer.{kind}_trainer" for kind in ("dpo", "grpo", "sft")))
 
@@ -198,7 +198,7 @@ def with_peft(folder):
             assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_prompt_and_prefix_tuning_with_a_batch_for_each_rank(launched):
     launched(with_peft, "peft")
 
@@ -229,7 +229,7 @@ def zero(folder):
         assert_close(weights(model) - start, weights(reference) - start, 1e-4)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_zero_2_averages(launched):
     launched(zero, "deepspeed")
 
@@ -253,7 +253,7 @@ LIGHTNING = """
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_lightning_starting_its_own_processes_is_an_error_of_the_launch():
     place = Place()
     try:

@@ -157,7 +157,7 @@ def with_trl(folder, added):
     return {name: trained(make(), added) for name, make in cases.items()}
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_sft_and_dpo(launch_with_line):
     for kind in ("sft", "dpo"):
         importlib.import_module(f"trl.trainer.{kind}_trainer")
@@ -183,7 +183,7 @@ def with_grpo(folder, added):
     return {"GRPO": trained(trainer, seeded)}
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_grpo(launch_with_line):
     importlib.import_module("trl.trainer.grpo_trainer")
     compare(launch_with_line, with_grpo)
@@ -222,7 +222,7 @@ def saved_activations(folder, added):
     return {name: max(each[name] for each in every) for name in sizes}
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("transformers", "5.0", "a padding mask under saved_tensors_hooks")
 def test_a_rank_of_4_saves_a_quarter_of_the_activations(launch_with_line):
     for kind in ("sft", "dpo"):
@@ -278,7 +278,7 @@ def with_accelerate(folder, added):
     return {"diffusion": (logs, weights(model) - start)}
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_accelerate(launch_with_line):
     compare(launch_with_line, with_accelerate)
 
@@ -432,7 +432,7 @@ def forked(script, *arguments, result="result.json"):
 TWO = *TORCHRUN, "--standalone", "--nproc-per-node", 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "groups, launcher",
     [(1, TWO), (2, [sys.executable])],
@@ -482,6 +482,9 @@ def after_new_imports(run):
     return main
 
 
+@pytest.mark.cases(
+    prerelease=["only pytorch_lightning", "both", "lightning last", "pytorch_lightning last"]
+)
 @pytest.mark.thorough
 @pytest.mark.parametrize("imports", OTHER_IMPORTS)
 def test_the_strategy_serves_both_packages_of_lightning(launch_with_line, imports):
@@ -519,7 +522,7 @@ def test_the_strategy_can_be_subclassed_and_pickled_in_both_packages(launch_with
     launch_with_line(subclass_in_both_packages, 1)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_seqsync_verify_leaves_the_training_of_frameworks_alone(
     launch_with_line, monkeypatch, capfd
 ):
@@ -533,7 +536,7 @@ def test_seqsync_verify_leaves_the_training_of_frameworks_alone(
     assert "those of the unsplit model" in capfd.readouterr().err
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_sft_example_has_the_losses_of_one_process(launch_with_line, tmp_path):
     script = (Path(__file__).parents[3] / "client/python/examples/sft.py").read_text()
     tokenizer = transformers.AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")

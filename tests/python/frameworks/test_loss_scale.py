@@ -45,6 +45,7 @@ def train(folder):
         trainer.train()
 
 
+@pytest.mark.cases(thorough=["2"])
 @pytest.mark.parametrize(
     "groups", [pytest.param(1, marks=pytest.mark.thorough), pytest.param(2, marks=pytest.mark.slow)]
 )

@@ -44,6 +44,7 @@ def grpo(folder, added, lengths, **options):
     return {"GRPO": trained(trainer, seeded)}, list(is_sharded.values())
 
 
+@pytest.mark.cases(prerelease=["lengths1"])
 @pytest.mark.parametrize("lengths", [(30, 1030), (30, 1030, 1040, 40)])
 def test_only_long_prompts_are_split(launch_with_line, lengths):
     importlib.import_module("trl.trainer.grpo_trainer")

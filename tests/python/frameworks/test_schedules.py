@@ -103,6 +103,7 @@ def under_deepspeed(stage):
         rates(new(), {"scheduler": DECAY}, from_the_configuration, is_built_first=True)
 
 
+@pytest.mark.cases(prerelease=["1-2"])
 @pytest.mark.slow
 @pytest.mark.xdist_group("frameworks")
 @pytest.mark.parametrize("groups, stage", [(1, 2), pytest.param(2, 3, marks=pytest.mark.thorough)])

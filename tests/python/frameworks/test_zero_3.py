@@ -80,6 +80,7 @@ def own_loop():
         torch.testing.assert_close(seqsync.torch.whole(logits), reference(**batch).logits)
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("size", [2, 4])
 def test_own_loop_with_biases_and_tied_weights(launched, size):
     launched(own_loop, size=size)
@@ -211,6 +212,7 @@ def outputs_that_share_a_head():
         assert_same_weights(engine, reference)
 
 
+@pytest.mark.prerelease
 def test_accumulation_scales_each_gradient_once(launched):
     launched(outputs_that_share_a_head)
 
@@ -316,6 +318,7 @@ def refusals():
         engine(**text(1, 30))
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "case",
     [
@@ -339,6 +342,7 @@ def test_variants_of_the_loop(launched, case):
     launched(case)
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("kind", "cp_size"),
     [
@@ -374,6 +378,7 @@ def generating(shard_weights):
         assert (generation.share(actual.past_key_values) < 0.6) == is_split
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "shard_weights",
     [initialize, pytest.param(with_fsdp_2, marks=needs("torch", "2.6", "FSDP2 on CPUs"))],
@@ -404,6 +409,7 @@ def with_accelerate():
     assert_same_weights(model, reference)
 
 
+@pytest.mark.prerelease
 def test_accelerate(launched):
     launched(with_accelerate)
 
@@ -449,6 +455,7 @@ def with_trainer(folder):
     assert_same_weights(resumed.model, reference)
 
 
+@pytest.mark.prerelease
 def test_trainer_trains_evaluates_and_resumes(launched, tmp_path):
     launched(with_trainer, tmp_path)
 
@@ -514,6 +521,7 @@ def with_trl(folder, kind, is_split):
         return weights(trainer.model).numpy()
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("kind", ["DPO", "SFT"])
 def test_trl(launched, ranks, tmp_path, kind):
     importlib.import_module(f"trl.trainer.{kind.lower()}_trainer")

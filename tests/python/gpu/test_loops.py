@@ -19,7 +19,7 @@ from transformers import BatchEncoding
 
 import seqsync.torch
 
-pytestmark = [pytest.mark.slow, pytest.mark.oldest, pytest.mark.thorough]
+pytestmark = [pytest.mark.slow, pytest.mark.oldest, pytest.mark.prerelease]
 
 TOLERANCES = {"no": 1e-4, "bf16": 5e-2}
 

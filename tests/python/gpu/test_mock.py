@@ -41,7 +41,7 @@ def data_parallel(folder):
         assert total.cpu().equal(parts[0] + parts[1]), dtype
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_ddp_and_fsdp2_have_the_gradients_of_one_process(gpus, tmp_path):
     gpus(data_parallel, tmp_path)
 
@@ -57,7 +57,7 @@ def operators_without_a_cpu_kernel():
     assert_close(torch.fft.rfft(x.cuda()).abs().cpu(), torch.fft.rfft(x).abs())
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_norms_and_transforms_have_the_values_of_the_cpu(gpus):
     gpus(operators_without_a_cpu_kernel, workers=1)
 
@@ -194,7 +194,7 @@ def planted(fault, folder):
     fault(torch.ones(4, device="cuda"))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "fault, workers, finding",
     [
@@ -221,7 +221,7 @@ def traits():
     return errors, [torch.randn(n, device="cuda")[-1].item() for n in (100, 400000)]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_it_has_tf32_and_noise_that_depends_on_the_gpu(gpus):
     models = [mock_gpu.settings(capability=80), mock_gpu.settings(capability=90)]
     ((with_tf32, without), (small, large)), (_, draws) = gpus(traits, env=models)
@@ -250,7 +250,7 @@ def at_real_sizes(folder):
     assert (large.local_bytes, large.network_bytes) == (4 << 30, 0)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_large_tensors_without_values_take_no_ram(gpus, tmp_path):
     gpus(at_real_sizes, tmp_path, env=mock_gpu.settings(without_values=True))
 
@@ -277,7 +277,7 @@ def test_polls_are_a_wait_only_without_launches_between_them(gpus):
     gpus(polls, workers=1, env=mock_gpu.settings(lag=3600))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_command_runs_a_script_and_fails_on_a_finding():
     script = "import torch; print(torch.ones(3, device='cuda:1').sum().item())"
     command = [sys.executable, Path(mock_gpu.__file__).with_name("run"), sys.executable]

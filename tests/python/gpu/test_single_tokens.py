@@ -39,7 +39,7 @@ def train(lengths, is_named, options):
     return [shape[2] for shape in shapes if len(shape) == 4]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("is_named", [False, True], ids=["default", "cudnn by name"])
 def test_one_query_behind_a_cut_has_the_gradients_of_one_process(gpus, is_named):
     lengths = 18, 1, 84, 101  # the second rank begins with the last token of the third
@@ -47,7 +47,7 @@ def test_one_query_behind_a_cut_has_the_gradients_of_one_process(gpus, is_named)
     assert 1 in second_rank
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "lengths, options",
     [([1] * 40, {"split": "heads"}), ([60, 1], {"split": "keys", "placement": "whole"})],

@@ -58,7 +58,7 @@ def test_ctrl_c_interrupts_a_wait_and_reaches_the_other_rank(place, call):
     assert error.endswith("\nKeyboardInterrupt\n") and "ignored" not in error
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("daemon_runs", [False, True])
 def test_ctrl_c_interrupts_the_rendezvous_and_the_join(place, daemon_runs):
     script = f"""
@@ -79,7 +79,7 @@ def test_ctrl_c_interrupts_the_rendezvous_and_the_join(place, daemon_runs):
     assert finish(first, -signal.SIGINT)[1].endswith("\nKeyboardInterrupt\n")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_handlers_that_do_not_raise_run_and_leave_the_wait_alone(place):
     before = "signal.signal(signal.SIGINT, lambda *_: say('handled'))"
     first, second = place.ranks(WAITER.format(before=before, call="total(session)"), [0, 0])
@@ -93,7 +93,7 @@ def test_handlers_that_do_not_raise_run_and_leave_the_wait_alone(place):
     assert first.wait(60) == second.wait(60) == 0
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("action", "message"),
     [("session.close()", "session is closed"), ("total(session)", "a signal handler cannot use")],
@@ -109,7 +109,7 @@ def test_a_handler_that_uses_the_waiting_session_gets_an_error(place, action, me
     assert message in finish(first, 1)[1]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_exception_interrupts_the_wait_of_another_thread(place):
     script = """
         session = Session("a", store=Files())
@@ -175,7 +175,7 @@ def test_an_uncaught_exception_aborts_all_sessions(place, hook):
     assert finish(first)[0].count("rank 1: ZeroDivisionError: division by zero") == 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_children_of_multiprocessing_leave_and_report_exceptions(place):
     script = """
         import multiprocessing
@@ -201,7 +201,7 @@ def test_children_of_multiprocessing_leave_and_report_exceptions(place):
     assert len(out.splitlines()) == 1 and out.startswith(tuple(causes))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_forked_children_do_not_disturb_the_parent(place):
     script = """
         session = Session("a", store=Files())
@@ -217,7 +217,7 @@ def test_forked_children_do_not_disturb_the_parent(place):
         assert out.split() == ["2"] * 3 and "a forked child cannot use" in err
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_forked_child_does_not_hide_the_death_of_its_parent(place):
     script = """
         session = Session("a", store=Files())
@@ -235,7 +235,7 @@ def test_a_forked_child_does_not_hide_the_death_of_its_parent(place):
     finish(first, -signal.SIGKILL)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_sessions_close_while_other_ranks_finish(place, nodes):
     script = """

@@ -113,7 +113,7 @@ def test_the_rendezvous_names_the_missing_ranks(place):
     assert "waited 0.2 s for ranks [1, 2]" in finish(run, 1)[1]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_daemon_that_cannot_start_fails_every_rank(place):
     script = """
         if RANK == 1:
@@ -125,7 +125,7 @@ def test_a_daemon_that_cannot_start_fails_every_rank(place):
         assert f"{daemon} cannot start: SEQSYNC_PORT is 'many'" in finish(process, 1)[1]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_daemons_outlive_the_ranks_that_started_them(place):
     script = """
         session = Session("a", store=Files())
@@ -147,7 +147,7 @@ def test_daemons_outlive_the_ranks_that_started_them(place):
         assert finish(process) == ("", "")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("victims", [[0], [1], [2], [0, 1, 2]])
 def test_nothing_is_left_after_sigkill_of_workers(place, victims):
     ranks = place.ranks(HOLD, [0, 0, 1])
@@ -186,7 +186,7 @@ def test_the_next_run_removes_what_a_sigkill_of_all_processes_has_left(place):
     finish(living)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("name", ["seqsyncd", "_launching/supervisor.py"])
 def test_nothing_is_left_after_sigkill_of_the_daemon_or_its_supervisor(place, name):
     run = place.python(HOLD)
@@ -196,7 +196,7 @@ def test_nothing_is_left_after_sigkill_of_the_daemon_or_its_supervisor(place, na
     assert "seqsync.errors.Error" in finish(run, 1)[1]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_daemons_outlive_a_signal_to_all_processes(place, number):
     script = f"""
@@ -216,7 +216,7 @@ def test_daemons_outlive_a_signal_to_all_processes(place, number):
     assert [finish(process) for process in ranks] == [("2\n", "")] * 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_seqctl_finds_private_daemons_and_their_log_survives_a_failure(place):
     ranks = place.ranks(HOLD, [0, 1], SEQSYNC_PORT="tcp://10.96.0.7:7400", SEQSYNC_LANES_COUNT=1)
     assert [line(process) for process in ranks] == ["2", "2"]
@@ -233,7 +233,7 @@ def test_seqctl_finds_private_daemons_and_their_log_survives_a_failure(place):
     assert ["rank 1 on node-1" in log.read_text() for log in place.tmp.glob("*.log")] == [True] * 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(("shared", "job"), [(0, ""), (0, "named"), (1, "named")])
 def test_a_node_without_its_service_is_named(place, shared, job):
     (place.folder / "conf").touch()
@@ -250,7 +250,7 @@ def test_a_node_without_its_service_is_named(place, shared, job):
     finish(daemon)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_hosts_find_each_other_when_the_master_sees_its_name_as_loopback(place, hosts):
     variables = [{"MASTER_ADDR": "127.0.1.1"}, {"MASTER_ADDR": "10.77.0.1", "SEQSYNC_PORT": 7400}]
     ranks = on_hosts(place, hosts, HOLD, variables)
@@ -264,13 +264,13 @@ def test_hosts_find_each_other_when_the_master_sees_its_name_as_loopback(place, 
     assert [process.wait(60) for process in ranks] == [0, 0]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_hosts_without_a_known_address_say_so(place, hosts):
     for process in on_hosts(place, hosts, HOLD, [{"MASTER_ADDR": "127.0.0.1"}] * 2):
         assert "set SEQSYNC_ADDRESS" in finish(process, 1)[1]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_slurm_variables_and_master_addr_are_enough(place, hosts):
     script = place.script("""
@@ -287,7 +287,7 @@ def test_slurm_variables_and_master_addr_are_enough(place, hosts):
     assert [finish(process)[0] for process in ranks] == ["2\n", "2\n"]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_ranks_and_store_come_from_an_initialized_process_group(place):
@@ -303,7 +303,7 @@ def test_ranks_and_store_come_from_an_initialized_process_group(place):
     assert [finish(process)[0] for process in ranks] == ["3\n", "3\n"]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_pods_of_an_indexed_job_are_ranks(place):
     script = """
         os.environ["JOB_COMPLETION_INDEX"] = os.environ.pop("RANK")
@@ -313,7 +313,7 @@ def test_pods_of_an_indexed_job_are_ranks(place):
     assert [finish(process)[0] for process in place.ranks(script, [0, 1])] == ["0 2\n", "1 2\n"]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_torchrun_on_two_hosts_restarts_after_sigkill(place, hosts):
     script = place.script("""
@@ -336,7 +336,7 @@ def test_torchrun_on_two_hosts_restarts_after_sigkill(place, hosts):
     assert [finish(agent)[0].count("sum 3") for agent in agents] == [1, 2]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.slow
 def test_nothing_is_left_after_sigkill_of_torchrun(place):

@@ -16,7 +16,7 @@ from support.processes import DEADLINE, SEQCTL, Place, finish, ip, line, network
 
 from seqsync._library import NATIVE
 
-pytestmark = [pytest.mark.slow, pytest.mark.thorough]
+pytestmark = [pytest.mark.slow, pytest.mark.prerelease]
 
 TOP = Path(__file__).parents[3]
 SEQSYNCD = NATIVE / "bin" / "seqsyncd"

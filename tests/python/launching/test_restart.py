@@ -108,7 +108,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return run
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_elastic_job_has_the_bits_of_an_undisturbed_one(
     tmp_path: Path, undisturbed: Run
 ) -> None:
@@ -131,7 +131,7 @@ def test_an_elastic_job_has_the_bits_of_an_undisturbed_one(
     assert run.results() == undisturbed.results()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("victim", [0, 4, "a"])
 def test_a_failure_while_the_results_are_written(
     tmp_path: Path, undisturbed: Run, victim: int | str
@@ -171,7 +171,7 @@ def test_a_job_that_is_not_elastic_starts_again(tmp_path: Path, undisturbed: Run
     assert (tmp_path / "saved").read_bytes() == (undisturbed.folder / "saved").read_bytes()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_without_restarts_left_an_elastic_job_shrinks(tmp_path: Path, undisturbed: Run) -> None:
     with start(tmp_path, "-n 3 -w 5 --restart 1", *TRAINER, "--min-ranks", "2") as run:
         run.expect("step 2/")

@@ -34,7 +34,7 @@ def kill_host(place, host):
     shutil.rmtree(conf.parent)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_only_the_process_that_died_is_restarted(place):
     script = place.script(WORKER)
@@ -67,7 +67,7 @@ def present(place):
     return sum(job["present_ranks"] for job in jobs.get("jobs", []) if job["state"] == "running")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_the_example_survives_the_death_and_return_of_a_node(place):
     """The job needs all its ranks, and both runs plan for one link speed, so the bits stay."""
@@ -86,7 +86,7 @@ def test_the_example_survives_the_death_and_return_of_a_node(place):
     assert "a node has returned" in outputs[0][1] and "regrouping at step" in outputs[0][1]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_worker_that_is_restarted_too_late_is_ended(place):
     script = place.script("""
         session = Session("a", min_ranks=1)
@@ -99,7 +99,7 @@ def test_a_worker_that_is_restarted_too_late_is_ended(place):
     assert "ending rank 1, which came too late" in errors
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_signal_to_all_processes_is_not_repeated(place):
     script = place.script("""
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
@@ -117,7 +117,7 @@ def test_a_signal_to_all_processes_is_not_repeated(place):
     assert finish(run, 143) == ("saved\n", "")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_killed_worker_fails_a_run_that_is_not_elastic(place):
     script = place.script("""
         session = Session("a")
@@ -133,7 +133,7 @@ def test_a_killed_worker_fails_a_run_that_is_not_elastic(place):
     assert "rank 0 was killed by signal 9, and the job is not elastic" in errors
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_preempted_run_is_no_success(place):
     script = place.script('Session("a", min_ranks=1); sys.exit(143)')
     assert "no restart is left" in finish(place.start(*RUN, "--max-restarts=1", script), 143)[1]
@@ -185,7 +185,7 @@ def test_the_variables_of_torchrun_are_defaults_for_the_flags(place):
     assert "PET_NNODES is 1:4;" in finish(place.start(*RUN, "x.py", PET_NNODES="1:4"), 2)[1]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_other_variables_of_torchrun_are_refused_unless_they_change_nothing(place):
     command = *RUN, "--no-python", "true"
@@ -193,7 +193,7 @@ def test_other_variables_of_torchrun_are_refused_unless_they_change_nothing(plac
     finish(place.start(*command, PET_TEE=0, PET_RUN_PATH=0, PET_SCANS="/data"))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.skipif(not shutil.which("systemd-tmpfiles"), reason="systemd-tmpfiles is missing")
 @pytest.mark.parametrize(
     "launcher",
@@ -218,7 +218,7 @@ def test_a_cleaner_leaves_the_files_of_a_run(place, launcher):
     finish(run)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_shutdown_timeout_of_torchrun_is_obeyed(place):
     command = *RUN, "--no-python", "sh", "-c", "trap '' TERM; echo ready; read line; echo alive"
     run = place.start(*command, TORCH_ELASTIC_SHUTDOWN_TIMEOUT=0)
@@ -228,7 +228,7 @@ def test_the_shutdown_timeout_of_torchrun_is_obeyed(place):
     assert finish(run, 143)[0] == ""
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_flags_for_the_master_replace_the_rendezvous_of_the_variables(place):
     show = "--no-python", "sh", "-c", "echo $MASTER_ADDR:$MASTER_PORT"
     flags = "--master-addr=localhost", "--master-port=9"

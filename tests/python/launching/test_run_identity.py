@@ -50,7 +50,7 @@ def test_slurm_decides_only_for_a_run_within_one_job(monkeypatch, first, second,
     assert identity(first, "a").is_same_run(identity(second, "b")) is False
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_only_the_same_command_replaces_a_node_and_only_a_lost_one(place, host):
     script = place.script(WORKER)
@@ -80,7 +80,7 @@ SUM_OF_JOBS = """
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_launchers_of_two_slurm_jobs_share_a_host(place, host):
     script = place.script(SUM_OF_JOBS + "    sys.stdin.readline()")
     words = "--rdzv-id=train", script  # as when one batch script is submitted twice
@@ -90,7 +90,7 @@ def test_the_launchers_of_two_slurm_jobs_share_a_host(place, host):
     assert errors.count("this run uses --master-port") == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_ranks_of_two_slurm_jobs_share_a_host(place, host):
     script = place.script(SUM_OF_JOBS)
 

@@ -53,14 +53,14 @@ def by_group(folder: Path, together: Any) -> tuple[float, float]:
     return x.item(), total(100.0**run, together)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("slurm", [{}, {"SLURM_JOB_ID": "5"}])
 def test_runs_with_one_name_and_different_masters_stay_apart(ranks, slurm):
     together, env = multiprocessing.Barrier(4), {"TORCHELASTIC_RUN_ID": "fixed", **slurm}
     assert ranks(by_master, free_ports(), together, nodes=2, workers=4, env=env) == [2, 2, 200, 200]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.7", 'the backend "seqsync"')
 def test_runs_with_one_port_and_different_stores_stay_apart(ranks, tmp_path):
     sums = ranks(by_group, tmp_path, multiprocessing.Barrier(4), workers=4, env=STATIC)
@@ -78,7 +78,7 @@ def without_partner(ports: list[int], named: bool) -> float | str:
         return f"{error.code}, {error}"
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_a_rank_waits_for_its_own_partner(ranks):
     ports = free_ports()

@@ -65,7 +65,7 @@ def failure(run):
     return errors
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("launcher, restarts", [("seqsync-run", 1), ("seqctl", 0)])
 def test_a_worker_that_exits_early_does_not_finish_the_run(place, launcher, restarts):
     functions = """
@@ -78,7 +78,7 @@ def test_a_worker_that_exits_early_does_not_finish_the_run(place, launcher, rest
     assert "by signal 9" in failure(train(place, launcher, functions, restarts))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @both_launchers
 def test_a_run_fails_if_all_its_workers_are_preempted(place, launcher):
     functions = """
@@ -90,7 +90,7 @@ def test_a_run_fails_if_all_its_workers_are_preempted(place, launcher):
     finish(train(place, launcher, functions), 143)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @both_launchers
 def test_early_stopping_after_a_preemption_is_a_success(place, launcher):
     functions = """
@@ -104,7 +104,7 @@ def test_early_stopping_after_a_preemption_is_a_success(place, launcher):
     assert "finished with step 5 on 1" in output and "Traceback" not in errors
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("launcher, where", [("seqsync-run", "in_body"), ("seqctl", "after_loop")])
 def test_a_run_fails_if_rank_0_dies_while_it_saves(place, launcher, where):
     functions = f"""
@@ -119,7 +119,7 @@ def test_a_run_fails_if_rank_0_dies_while_it_saves(place, launcher, where):
     assert "by signal 9" in failure(train(place, launcher, functions))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @both_launchers
 @pytest.mark.parametrize("restarts", [0, 2])
 def test_a_killed_worker_fails_a_run_without_a_job(place, launcher, restarts):
@@ -127,7 +127,7 @@ def test_a_killed_worker_fails_a_run_without_a_job(place, launcher, restarts):
     finish(start(place, launcher, script, restarts=restarts), 137)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "victim, steps",
     [("os.getpid()", 0), ("os.getppid()", 0), ("os.getpid()", 8)],
@@ -166,7 +166,7 @@ BROKEN_GPU = """
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "launcher, fault", [(BOTH[0], KILLED_LOADER), (BOTH[1], BROKEN_GPU)], ids=["loader", "gpu"]
 )
@@ -176,7 +176,7 @@ def test_a_worker_that_raises_alone_is_restarted(place, launcher, fault):
     assert "RuntimeError: " in errors and errors.count("restarting it") == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "launcher, condition, exception",
     [
@@ -195,7 +195,7 @@ def test_other_exceptions_end_the_job(place, launcher, condition, exception):
     assert "the cause" in errors and "restarting" not in errors and "regrouping" not in errors
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @both_launchers
 def test_an_exception_ends_the_job_once_no_restart_is_left(place, launcher):
     functions = """
@@ -209,7 +209,7 @@ def test_an_exception_ends_the_job_once_no_restart_is_left(place, launcher):
     assert "Error: rank 1: ValueError: the cause" in errors
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @both_launchers
 def test_an_exception_after_the_end_of_the_job_restarts_nothing(place, launcher):
     script = """
@@ -228,7 +228,7 @@ def test_an_exception_after_the_end_of_the_job_restarts_nothing(place, launcher)
     assert "the cause" in errors and "restarting" not in errors
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_worker_whose_handler_raises_during_a_wait_is_restarted(place):
     script = """
         if (HERE / "once").exists():
@@ -250,7 +250,7 @@ def test_a_worker_whose_handler_raises_during_a_wait_is_restarted(place):
     assert "after an exception; restarting it" in errors
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @both_launchers
 @pytest.mark.parametrize("cause, status", [("SystemExit", 0), ("RuntimeError", 1)])
 def test_a_preempted_worker_may_raise_and_may_be_the_last_to_exit(place, launcher, cause, status):
@@ -276,7 +276,7 @@ def test_a_preempted_worker_may_raise_and_may_be_the_last_to_exit(place, launche
     finish(start(place, launcher, script))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_restarted_worker_does_not_wait_for_a_job_that_another_node_has_ended(place):
     script = place.script("""
         session = Session("a", min_ranks=1)
@@ -293,7 +293,7 @@ def test_a_restarted_worker_does_not_wait_for_a_job_that_another_node_has_ended(
         assert "ending rank 0, which came too late" in failure(first)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_short_training_may_follow_a_long_one(place):
     script = place.script(BEFORE + LOOP.replace("steps(8,", "steps(int(sys.argv[2]),"))
     stages = f"{sys.executable} {script} 1 8 && {sys.executable} {script} 1 2"
@@ -301,7 +301,7 @@ def test_a_short_training_may_follow_a_long_one(place):
     assert finish(run)[0] == "finished with step 7 on 1\nfinished with step 1 on 1\n"
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_node_that_returns_does_not_hide_its_lost_steps(place):
     script = place.script("""
         from seqsync._launching.progress import WorkerPhase, Reporter
@@ -319,7 +319,7 @@ def test_a_node_that_returns_does_not_hide_its_lost_steps(place):
         assert "the job has not finished" in failure(first)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @both_launchers
 def test_a_full_disk_does_not_end_the_training(place, launcher):
     script = """

@@ -12,7 +12,7 @@ import pytest
 from support.processes import TORCHRUN, Place, finish
 from support.versions import needs
 
-pytestmark = [pytest.mark.thorough, needs("torch", "2.6", "fully_shard")]
+pytestmark = [pytest.mark.prerelease, needs("torch", "2.6", "fully_shard")]
 
 SCRIPTS = Path(__file__).parents[1] / "restarting"
 

@@ -146,7 +146,7 @@ def skips_backward_in_an_elastic_job() -> None:
     list(Elastic(context).steps(3, compute))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_elastic_job_ends_too(ranks, folder):
     for text in ranks(error_of, skips_backward_in_an_elastic_job, env=folder):
         assert f"{DEADLOCK}rank 0 is in backward() of Linear" in text and SKIPPED in text
@@ -161,7 +161,7 @@ def calls_a_copy() -> None:
     loss_of(model).backward()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_copy_that_one_rank_calls_names_unsplit(ranks, folder):
     for text in ranks(error_of, calls_a_copy, workers=3, env=folder):
         call = f"a forward call of LlamaForCausalLM {HERE}"
@@ -177,7 +177,7 @@ def has_one_batch_less(path: str) -> None:
     dist.barrier()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.7", 'the backend "seqsync"')
 def test_waits_in_a_process_group_count_and_use_its_store(ranks, tmp_path):
     for text in ranks(error_of, has_one_batch_less, tmp_path / "store"):
@@ -191,7 +191,7 @@ def both_receive(path: str) -> None:
     dist.recv(torch.ones(1), 1 - rank())
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.7", 'the backend "seqsync"')
 def test_two_receives_wait_for_each_other(ranks, tmp_path):
     for text in ranks(error_of, both_receive, tmp_path / "store"):
@@ -203,7 +203,7 @@ def uses_another_context() -> None:
     total(contexts[rank()])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 def test_rank_0_serves_the_store_beside_a_shared_daemon(ranks):
     for text in ranks(error_of, uses_another_context, env=master()):
@@ -221,10 +221,11 @@ DIFFERENT_JOBS = """
 """
 
 
+@pytest.mark.cases(prerelease=["torchrun"])
 @pytest.mark.parametrize(
     "launcher",
     [
-        pytest.param("seqctl", marks=pytest.mark.thorough),
+        pytest.param("seqctl", marks=pytest.mark.prerelease),
         pytest.param("torchrun", marks=pytest.mark.slow),
     ],
 )
@@ -250,7 +251,7 @@ def is_late(go: Any, pattern: str, at_start: bool) -> list[str]:
     return messages
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_long_wait_names_the_missing_rank_and_unsplit(ranks, folder, logs_early):
     pattern = "missing: rank 1; rank 1 is computing.*unsplit"
     logged = ranks(is_late, multiprocessing.Semaphore(0), pattern, False, workers=3, env=folder)
@@ -259,7 +260,7 @@ def test_a_long_wait_names_the_missing_rank_and_unsplit(ranks, folder, logs_earl
         assert re.match(start + HERE, logged[number][1])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "launch, pattern",
     [
@@ -342,26 +343,26 @@ def validates_alone_without_a_store(path: str) -> str:
     return messages[0]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("transport", ["daemon", "device"])
 def test_a_wait_for_a_rank_in_gloo_names_the_cause(ranks, logs_early, transport):
     for case, text in ranks(validates_alone, transport, env=master())[0].items():
         assert "missing: rank 1" in text and IN_GLOO in text and UNSPLIT in text, case
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_cause_is_named_under_trainer(ranks, logs_early, tmp_path):
     for case, text in ranks(validates_alone_under_trainer, str(tmp_path), env=master())[0].items():
         assert "missing: rank 1" in text and IN_GLOO in text and UNSPLIT in text, case
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_the_cause_is_named_without_a_store(ranks, logs_early, tmp_path):
     text = ranks(validates_alone_without_a_store, str(tmp_path / "store"))[0]
     assert "`seqctl jobs`" in text and IN_GLOO in text and UNSPLIT in text
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_ranks_that_all_wait_for_data_get_no_error(place):
     """A stopped daemon stands for a slow link."""
     script = """
@@ -410,7 +411,7 @@ def has_two_threads() -> float:
     return result
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_rank_with_a_second_thread_can_go_on(ranks, folder, logs_early):
     assert ranks(has_two_threads, env=folder) == [2, 2]
 

@@ -327,9 +327,10 @@ def fsdp(rank, size):
         train(rank, size, shard, lambda tensor: tensor.full_tensor())
 
 
+@pytest.mark.cases(prerelease=["fsdp-two_daemons"])
 @pytest.mark.parametrize(
     "nodes",
-    [pytest.param(ONE_DAEMON, marks=pytest.mark.thorough), TWO_DAEMONS],
+    [pytest.param(ONE_DAEMON, marks=pytest.mark.prerelease), TWO_DAEMONS],
     ids=["one_daemon", "two_daemons"],
 )
 @pytest.mark.parametrize(
@@ -340,19 +341,19 @@ def test_results(server, case, nodes):
     assert codes == [0] * len(nodes), output
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_every_dtype_moves_as_bytes_and_is_summed_or_refused(server):
     codes, output = server.run("join", TWO_DAEMONS, "every_dtype")
     assert codes == [0] * 3, output
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_fsdp_on_a_two_dimensional_mesh(server):
     codes, output = server.run("join", [0, 0, 1, 1], "fsdp")
     assert codes == [0] * 4, output
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_wrong_arguments_change_nothing(server):
     codes, output = server.run("join", ONE_DAEMON, "refusals")
     assert codes == [0] * 3, output
@@ -413,7 +414,7 @@ def exception_before_destroy(rank, size):
             dist.group.WORLD.shutdown()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "case",
     [
@@ -442,7 +443,7 @@ def leave(rank, size, directory):
     sys.exit(0)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_exit_with_and_without_destroy(server):
     assert server.run("leave", [0, 1]) == [[0, 0], ""]
 
@@ -460,7 +461,7 @@ def kill_daemon(rank, size, directory):
         work.wait()
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_killed_daemon(server):
     with backend_ranks.daemons() as sockets:
         codes, output = backend_ranks.Ranks(server.process, sockets).run("kill_daemon", [0, 0])
@@ -486,12 +487,13 @@ def timeouts(rank, size, directory):
         dist.destroy_process_group()
 
 
+@pytest.mark.prerelease
 def test_timeouts_reach_the_daemon(server):
     codes, output = server.run("timeouts", [0, 1])
     assert codes == [0, 0], output
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_group_beside_another_backend(server):
     codes, output = server.run("beside_gloo", [0, 0])
     assert codes == [0, 0], output

@@ -8,7 +8,7 @@ from support.versions import has, needs
 from package import backend_ranks
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.7", 'the backend "seqsync"')
 @pytest.mark.slow
 def test_conformance(capsys):

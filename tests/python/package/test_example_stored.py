@@ -34,7 +34,7 @@ def run(folder, *options):
     return spoken
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("workers", [1, 2])
 def test_a_stored_model_speaks_as_it_did(ranks, tmp_path, workers):
     record(tmp_path)

@@ -41,7 +41,7 @@ def summaries(ranks, tmp_path, name, *arguments):
     return results
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_video_trains_on_a_table_of_videos_and_generates_them(ranks, tmp_path):
     torch.manual_seed(0)
@@ -57,7 +57,7 @@ def test_video_trains_on_a_table_of_videos_and_generates_them(ranks, tmp_path):
     assert (tmp_path / "3" / "video-2.png").read_bytes().startswith(b"\x89PNG")
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.slow
 def test_speech_trains_on_recorded_words_and_speaks(ranks, tmp_path, capsys, monkeypatch):
     fetched = subprocess.run([TOP / "deploy" / "fetch-speech"], check=True, stdout=subprocess.PIPE)
@@ -93,7 +93,7 @@ def run_separately(name, splits, *arguments):
     return max(sizes)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("name", ["video", "speech"])
 def test_samples_of_mixed_sizes_are_split_and_keep_their_losses(ranks, tmp_path, name):
     torch.manual_seed(0)

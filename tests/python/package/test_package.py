@@ -33,7 +33,7 @@ def test_import_loads_neither_torch_nor_the_libraries(place):
     finish(place.python(f"MAPS = '/proc/self/maps'\n{check}"))
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("by_pip", [False, True])
 def test_a_source_build_names_the_missing_packages(place, by_pip):
     command = ["cmake", "-S", TOP, "-B", "build", f"-DSKBUILD={by_pip}"]
@@ -49,7 +49,7 @@ def test_a_source_build_names_the_missing_packages(place, by_pip):
     assert set(named) <= set((TOP / "deploy" / "install-deps").read_text().split())
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_editable_install_works(place):
     tools = TOP / ".cache/wheel-tools"
     build = TOP / "build/release"
@@ -89,7 +89,7 @@ def test_the_commands_are_on_the_path(place):
     assert finish(run)[0].count("] 2\n") == 2
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @installed
 @pytest.mark.slow
 def test_openblas_is_private_and_starts_no_threads(place):

@@ -325,7 +325,7 @@ def compile_layers():
     return bool(seqsync.torch.explain(model).compiled), warned
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_compiled_layers_are_split_since_2_12_and_warn_once_before(ranks):
     assert ranks(compile_layers) == [(True, 0) if has("torch", "2.12") else (False, 1)] * 2
 

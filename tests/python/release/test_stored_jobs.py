@@ -99,7 +99,7 @@ def test_every_pickle_loads(ranks):
 @pytest.mark.parametrize(
     ("release", "name"),
     [
-        pytest.param(*job, marks=() if job in FOR_EVERY_COMMIT else pytest.mark.thorough)
+        pytest.param(*job, marks=() if job in FOR_EVERY_COMMIT else pytest.mark.prerelease)
         for job in JOBS
     ],
 )

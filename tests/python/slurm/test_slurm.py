@@ -15,7 +15,7 @@ from support.processes import until
 
 from slurm.cluster import HERE, NODES, TMPDIR, running_cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.thorough]
+pytestmark = [pytest.mark.slow, pytest.mark.prerelease]
 
 GUIDE = HERE.parents[2] / "docs/guide/launching.md"
 TORCHRUN = "torchrun --nnodes $SLURM_NNODES"

@@ -14,7 +14,7 @@ from seqsync.torch._samples.comparison import SampleComparison
 from seqsync.torch._samples.sample import Sample
 from seqsync.torch._sharded.kernels.attention import planned
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.prerelease
 
 FLASH_2 = "flash_attn"
 FLASH_3 = "flash_attn_interface"
@@ -409,6 +409,6 @@ def kept_by_checkpoints():
     assert_same_gradients(model, reference)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_checkpoint_keeps_the_result_with_sinks_and_windows(libraries):
     libraries.ranks(kept_by_checkpoints, imports=["support.tiny_models"])

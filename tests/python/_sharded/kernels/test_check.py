@@ -77,7 +77,7 @@ def run_main(*options):
     return status, [" ".join(line.split()) for line in text.splitlines()]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.oldest
 @pytest.mark.parametrize("transport", ["daemon", "device"])
 def test_only_a_wrong_kernel_fails_the_check(ranks, transport):
@@ -100,14 +100,14 @@ def test_a_wrong_gradient_fails_on_all_ranks(ranks):
     assert "wrong X FAILED on rank 0, in the gradient of operands.0" in lines
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_an_exception_on_shards_names_the_kernel(ranks):
     for rank, (status, lines) in enumerate(ranks(run_main, "--kernels", "raises")):
         assert "Error" in status
         assert lines[-1] == f"raises FAILED on rank {rank}, but runs in one process"
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("pattern, status", [("none", 0), ("misspelt", "SystemExit(2)")])
 def test_no_kernel_is_selected(ranks, pattern, status):
     assert ranks(run_main, "--kernels", pattern, workers=1) == [(status, [])]

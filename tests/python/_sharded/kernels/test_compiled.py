@@ -5,7 +5,7 @@ import torch
 from support.sharded.compiled import assert_gathers, assert_split
 from support.versions import needs
 
-pytestmark = [pytest.mark.thorough, needs("torch", "2.12", "capturing sharded tensors")]
+pytestmark = [pytest.mark.prerelease, needs("torch", "2.12", "capturing sharded tensors")]
 
 
 def make_traceable(module, name):

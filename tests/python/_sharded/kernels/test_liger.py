@@ -9,7 +9,7 @@ from support.parity import assert_close, assert_same_gradients, pair
 import seqsync.torch
 from seqsync.torch._samples.sample import Sample
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.prerelease
 
 LIGER = "liger_kernel.transformers"
 

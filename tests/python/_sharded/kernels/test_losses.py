@@ -13,7 +13,7 @@ import seqsync.torch
 from seqsync.torch._samples.losses import CLASSES, WIDTH, head, labels, logits
 from seqsync.torch._samples.sample import Sample
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.prerelease
 
 LIGER = "liger_kernel.transformers"
 ALL_RESULTS = dict.fromkeys(

@@ -24,7 +24,7 @@ from seqsync.torch._sharded.kernels.low_precision import all_tokens
 from seqsync.torch._sharded.rules import float8 as float8_casts
 from seqsync.torch._sharded.tensor import redistribute
 
-pytestmark = [pytest.mark.thorough, pytest.mark.slow]
+pytestmark = [pytest.mark.prerelease, pytest.mark.slow]
 
 WIDTH = 32
 TOKENS = 24

@@ -8,7 +8,7 @@ from torch import nn
 import seqsync.torch
 from seqsync.torch._samples.sample import Sample
 
-pytestmark = [pytest.mark.thorough, pytest.mark.slow]
+pytestmark = [pytest.mark.prerelease, pytest.mark.slow]
 
 APEX = "apex.normalization.fused_layer_norm"
 TRITON_NORM = "mamba_ssm.ops.triton.layer_norm"

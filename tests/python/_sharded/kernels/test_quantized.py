@@ -8,7 +8,7 @@ from torch import nn
 import seqsync.torch
 from seqsync.torch import rank
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.prerelease
 
 
 def with_torchao(name, layer):

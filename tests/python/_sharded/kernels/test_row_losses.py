@@ -126,5 +126,6 @@ def fused_head(folder):
     assert torch.distributed.get_rank() or any("splits" in line for line in lines)
 
 
+@pytest.mark.prerelease
 def test_the_default_loss_of_trl_for_gpus(interpreted, tmp_path):
     interpreted(fused_head, tmp_path)

@@ -12,7 +12,7 @@ from _sharded.kernels.trials import PATTERNS, Trial, run_trials
 from _sharded.kernels.wrong_letters import with_wrong_letter
 from seqsync.torch._samples import all_samples
 
-pytestmark = [pytest.mark.thorough, pytest.mark.slow]
+pytestmark = [pytest.mark.prerelease, pytest.mark.slow]
 PLANTED_RANKS = 3  # 2 would cut a norm with two groups between them, which is right
 CASES = list(itertools.product(all_samples(), [PLANTED_RANKS, 2, 4]))
 # The rules of these only call other kernels or operators, and read no letters.

@@ -12,7 +12,7 @@ from seqsync.torch._samples import scans
 from seqsync.torch._samples.sample import Sample
 from seqsync.torch._samples.scans import TOKENS, cu_seqlens, seq_idx
 
-pytestmark = [pytest.mark.thorough, pytest.mark.slow]
+pytestmark = [pytest.mark.prerelease, pytest.mark.slow]
 
 DELTA_RULE = "fla.ops.gated_delta_rule"
 MAMBA = "mamba_ssm.ops.selective_scan_interface"

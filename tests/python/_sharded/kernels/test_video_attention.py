@@ -23,7 +23,7 @@ from seqsync.torch._samples.sample import Sample
 from seqsync.torch._samples.video_attention import WINDOWS
 from seqsync.torch._sharded.kernels.attention import fastvideo
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.prerelease
 
 HEADS = 5
 TOKENS = 50

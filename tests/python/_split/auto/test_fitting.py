@@ -36,6 +36,7 @@ from seqsync.torch._split.short import room
 pytestmark = pytest.mark.slow
 
 thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 
 
 def growing(job):
@@ -107,7 +108,7 @@ def validation_and_teacher(job):
             validate(job, teacher, tokens=1200)
 
 
-@thorough
+@prerelease
 def test_calls_without_gradients_run_whole_below_the_peak_of_training(launch):
     launch(compare, 2, cases("DDP", validation_and_teacher))
 
@@ -204,7 +205,7 @@ def _sizes_of_kinds():
     return found, vars(model.module)[MARK].short_calls.calls_in_backward
 
 
-@thorough
+@prerelease
 def test_flags_and_unfrozen_layers_have_their_own_predictions(launch):
     assert launch(_sizes_of_kinds) == [([1, 1, 2, 1], 3)] * 2
 

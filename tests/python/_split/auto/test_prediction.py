@@ -157,6 +157,16 @@ CASES = {
 }
 
 
+@pytest.mark.cases(
+    prerelease=[
+        "more layers",
+        "offloading, no checkpoints",
+        "llama",
+        "llama, no checkpoints",
+        "llama, autocast",
+        "llama, frozen",
+    ]
+)
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", CASES)
 def test_the_prediction_bounds_the_peak(gpus, tmp_path, name):
@@ -205,6 +215,6 @@ def deferring_under_fsdp2(folder):
         assert heads == (model.lm_head,)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_layers_with_the_shape_of_the_head_are_not_deferred(gpus, tmp_path):
     gpus(deferring_under_fsdp2, tmp_path, imports=[LLAMA])

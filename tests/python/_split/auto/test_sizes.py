@@ -28,17 +28,18 @@ from seqsync.torch._models.adapter import Adapter
 pytestmark = pytest.mark.slow
 
 thorough = pytest.mark.thorough
+prerelease = pytest.mark.prerelease
 needs_fsdp = needs("torch", "2.6", "FSDP2 on CPUs")
 FAILED = "no longer uses groups of 2 ranks"
 
 
-@thorough
+@prerelease
 def test_two_turns_on_pairs_replace_four(launch):
     for sizes, _ in launch(compare_on_pairs, cases("DDP", loops.denoising), workers=4):
         assert sizes == [4, 2, 2]
 
 
-@thorough
+@prerelease
 def test_habits_of_scripts(launch):
     functions = loops.no_sync, loops.gan, loops.teacher_and_average, states.attributes
     functions += states.pipeline, weights.clip_in_each_microbatch, short.derivative
@@ -47,7 +48,7 @@ def test_habits_of_scripts(launch):
     assert not any(FAILED in line for line in lines)
 
 
-@thorough
+@prerelease
 @needs_fsdp
 @pytest.mark.parametrize("wrapper", ["FSDP1", "FSDP2"])
 def test_sharded_weights(launch, wrapper):
@@ -69,14 +70,14 @@ def _on_gpus(folder, cases):
     return compare_on_pairs(cases, device="cuda")
 
 
-@thorough
+@prerelease
 def test_gpus(gpus, tmp_path):
     both = cases("DDP", relay_and_replay) + cases("FSDP2", relay_and_replay)
     for sizes, _ in gpus(_on_gpus, tmp_path, both, workers=4):
         assert sizes == [4, 2, 2] * 2
 
 
-@thorough
+@prerelease
 def test_a_group_stays_within_a_node(gpus, tmp_path):
     _, lines = gpus(_on_gpus, tmp_path, cases("DDP", loops.denoising), nodes=2, workers=4)[0]
     assert "splits Net over up to 2 ranks" in lines[0]
@@ -118,7 +119,7 @@ def _with_crashes(folder):
         return compare_on_pairs(cases("DDP", crashing(crash)), "auto:4")[0]
 
 
-@thorough
+@prerelease
 @pytest.mark.parametrize("function", [_with_restarts, _with_crashes])
 def test_smaller_groups_outlast_their_daemons(launch, tmp_path, function):
     for sizes in launch(function, tmp_path, workers=4):
@@ -144,7 +145,7 @@ def _shown_by_seqctl():
     return text
 
 
-@thorough
+@prerelease
 def test_seqctl_shows_the_chosen_groups(launch):
     text = launch(_shown_by_seqctl, workers=4)[0]
     assert re.findall(r"\n +\d +(\d-\d) .* split", text) == ["0-1", "0-1", "2-3", "2-3"]

@@ -181,6 +181,7 @@ WITH_ZERO = [
 ]
 
 
+@pytest.mark.cases(prerelease=["two groups"])
 @pytest.mark.thorough
 @needs("torch", "2.6", "torch.distributed.fsdp.fully_shard")
 @pytest.mark.parametrize(
@@ -191,7 +192,7 @@ def test_loaders_and_wrappers(launch, workers, setups):
     assert "Denoiser over groups of 2 ranks; " in line
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.xdist_group("frameworks")
 def test_zero(launch, with_deepspeed):
     launch(_compare, 2, WITH_ZERO)
@@ -201,7 +202,7 @@ def test_mixed_precision(launch):
     launch(_compare, 2, [Setup(precision="bf16", accumulation=2, samples=6)])
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.12", "compiling a split model")
 def test_compiled_model(launch):
     launch(_compare, 2, [Setup("dispatching", compiles=True, samples=4)])
@@ -221,6 +222,7 @@ def _resume_without_variable(folder, expected):
     assert (change - torch.tensor(expected)).abs().max() <= 1e-5
 
 
+@pytest.mark.prerelease
 def test_a_checkpoint_resumes_with_and_without_the_variable(launch, tmp_path):
     expected, _ = launch(_resume, tmp_path)
     (tmp_path / "store").unlink(missing_ok=True)
@@ -242,6 +244,7 @@ def _verify_and_explain():
     return out.getvalue(), errors.getvalue()
 
 
+@pytest.mark.thorough
 def test_the_variables_that_verify_and_explain(launch):
     (out, errors), other = launch(_verify_and_explain)
     assert "the loss and 28 gradients of Denoiser are those of the unsplit model" in errors

@@ -107,6 +107,7 @@ def shapes_and_options(name, job):
         round_trip(job, vae, clip(job))
 
 
+@pytest.mark.cases(prerelease=["Wan", "CogVideoX"])
 @pytest.mark.parametrize("name", VAES)
 def test_clips_images_slices_and_tiles(launch, name):
     class_of(name)  # which the ranks then need not import
@@ -145,6 +146,7 @@ def fitting(job):
         encode(job, vae, clip(job))
 
 
+@pytest.mark.prerelease
 def test_calls_that_fit_run_whole_without_a_meeting(launch):
     assert launch(compare, fitting, "auto") == [[], []]
 
@@ -172,6 +174,7 @@ def moved_copied_and_deleted(job):
     train(job, model)
 
 
+@pytest.mark.prerelease
 def test_it_may_be_moved_copied_saved_and_deleted(gpus, tmp_path):
     assert gpus(compare_on_gpus, tmp_path, moved_copied_and_deleted, workers=2) == [[], []]
 
@@ -290,6 +293,7 @@ def shares_of_peaks(folder, name):
     return (peaks(name) / plain).tolist()
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("name", VAES)
 def test_the_peak_at_real_width(gpus, tmp_path, name):
     env = mock_gpu.settings(without_values=1)

@@ -15,7 +15,7 @@ from support.versions import needs
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.thorough,
+    pytest.mark.prerelease,
     needs("transformers", "5.27", "expert parallelism"),
 ]
 

@@ -150,7 +150,7 @@ def _habits(names):
 
 @pytest.mark.parametrize(
     "names",
-    ["plain", *(pytest.param(x, marks=pytest.mark.thorough) for x in ("rare", "accumulating"))],
+    ["plain", *(pytest.param(x, marks=pytest.mark.prerelease) for x in ("rare", "accumulating"))],
 )
 def test_each_habit_has_its_plain_weights(launch, names):
     launch(_habits, names)

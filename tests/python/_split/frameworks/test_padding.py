@@ -134,6 +134,7 @@ def share_of_flops(name, folder):
     return split / plain
 
 
+@pytest.mark.cases(prerelease=["SFT", "SFT, LoRA"])
 @needs("trl", "1.20", "the fused head")
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", TRAINERS)
@@ -166,6 +167,7 @@ def fused_head_with_sharded_weights():
         torch.testing.assert_close(step(length=10), all_padded, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.cases(prerelease=["4"])
 @needs("trl", "1.20", "the fused head")
 @pytest.mark.thorough
 @pytest.mark.parametrize("workers", [2, 4])

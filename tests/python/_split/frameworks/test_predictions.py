@@ -47,6 +47,15 @@ def predict(folder, added, model=None, cls=None, lengths=(30, 40, LONG, 50), **o
     return (output.predictions.tolist(), output.metrics["test_loss"]), max(rows), said
 
 
+@pytest.mark.cases(
+    prerelease=[
+        "parallelize-1",
+        "parallelize-2",
+        "SEQSYNC_SPLIT-2",
+        "SEQSYNC_CP_SIZE-1",
+        "SEQSYNC_CP_SIZE-2",
+    ]
+)
 @pytest.mark.parametrize("groups", [1, 2])
 @pytest.mark.parametrize("way", ["parallelize", "SEQSYNC_SPLIT", "SEQSYNC_CP_SIZE"])
 def test_long_prompts_are_split_and_give_the_same_tokens(launch_with_line, way, groups):
@@ -65,6 +74,7 @@ def test_long_prompts_are_split_and_give_the_same_tokens(launch_with_line, way, 
         assert said == []
 
 
+@pytest.mark.cases(prerelease=["SEQSYNC_SPLIT"])
 @pytest.mark.parametrize("way", ["parallelize", "SEQSYNC_SPLIT"])
 def test_whole_prompts_draw_one_warning_whose_remedy_works(launch_with_line, way):
     def main(folder, added):

@@ -151,7 +151,7 @@ def with_judge(folder, **options):
         return {"judge": trained(trainer)}
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_call_of_one_rank_runs_whole(launch, tmp_path):
     importlib.import_module("transformers.trainer")
     launch(compare, with_judge, tmp_path)
@@ -182,7 +182,7 @@ def _with_teacher_in_a_closure(folder):
     assert seqsync.torch.explain(teacher).batches == seqsync.torch.explain(trainer.model).batches
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_teacher_that_the_trainer_does_not_have_is_split(launch, tmp_path):
     importlib.import_module("transformers.trainer")
     launch(_with_teacher_in_a_closure, tmp_path)
@@ -195,14 +195,14 @@ def with_options(folder, **options):
     return {"bf16" if arguments.bf16 else "float32": trained(trainer)}
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_two_groups_with_checkpoints_in_bf16(launch, tmp_path):
     importlib.import_module("transformers.trainer")
     cases = functools.partial(with_options, bf16=True, gradient_checkpointing=True)
     launch(compare, cases, tmp_path, workers=4)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @needs("torch", "2.12", "compiling a split model")
 def test_a_compiled_model(launch, tmp_path):
     importlib.import_module("transformers.trainer")
@@ -228,7 +228,7 @@ def with_zero_2(folder):
     return with_loss_module(folder, **options) | with_judge(folder, **options)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.xdist_group("frameworks")
 @pytest.mark.parametrize("cases", [with_zero_2, with_zero_3])
 def test_trainer_with_zero(launch, with_deepspeed, tmp_path, cases):

@@ -108,21 +108,21 @@ def test_sft(launch, tmp_path):
     launch(compare, functools.partial(of_all, {"SFT": case("SFT", texts)}), tmp_path)
 
 
+@pytest.mark.prerelease
 @pytest.mark.oldest
-@pytest.mark.thorough
 def test_the_usual_trainers(launch, tmp_path):
     launch(compare, functools.partial(of_all, USUAL), tmp_path)
 
 
+@pytest.mark.prerelease
 @needs("trl", "1.20", "these trainers")
 @pytest.mark.parametrize("cases", [OTHERS, EXPERIMENTAL], ids=["stable", "experimental"])
-@pytest.mark.thorough
 def test_the_other_trainers(launch, tmp_path, cases):
     launch(compare, functools.partial(of_all, cases), tmp_path)
 
 
+@pytest.mark.prerelease
 @needs("trl", "1.20", "the fused head")
-@pytest.mark.thorough
 def test_sft_and_dpo_need_no_replay(launch, tmp_path):
     cases = {name: (USUAL | OTHERS)[name] for name in ("SFT", "DPO, LoRA")}
     lines, _ = launch(compare, functools.partial(of_all, cases), tmp_path)

@@ -27,7 +27,7 @@ from seqsync.torch._core.consistency.handshakes import Handshakes
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("workers", [2, pytest.param(4, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("workers", [2, pytest.param(4, marks=pytest.mark.prerelease)])
 def test_only_the_owner_of_the_batch_raises(launch, workers):
     launch(compare, 2, [("DDP", retry_with_half), ("DDP", skip_on_all_ranks)], workers=workers)
 

@@ -155,5 +155,6 @@ def check_large_root(folder):
     assert not any("saves little" in text for text in texts), texts
 
 
+@pytest.mark.prerelease
 def test_the_buffer_of_gathered_weights_is_not_blamed(gpus, tmp_path):
     gpus(check_large_root, tmp_path, env=WITHOUT_VALUES)

@@ -16,7 +16,7 @@ from torch.utils.checkpoint import checkpoint
 
 import seqsync.torch
 
-pytestmark = [pytest.mark.slow, pytest.mark.thorough, counts_activations]
+pytestmark = [pytest.mark.slow, pytest.mark.prerelease, counts_activations]
 
 TOKENS = 1 << 16
 WIDTH = 256

@@ -81,7 +81,7 @@ def test_eval_mode_in_two_groups(launch):
     launch(compare, 2, [("FSDP2", loop) for loop in IN_EVAL_MODE], workers=4)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_eval_mode_with_zero(launch, with_deepspeed, monkeypatch):
     """ZeRO-2 has no vote between layers, so rank 0 may wait until the timeout."""
     monkeypatch.setenv("SEQSYNC_STEP_TIMEOUT", "30s")
@@ -107,7 +107,7 @@ def rollout(job):
     job.step(model)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_both_with_fsdp1(gpus, tmp_path):
     gpus(compare_on_gpus, tmp_path, 2, [("FSDP1", loop) for loop in (*IN_EVAL_MODE, rollout)])
 

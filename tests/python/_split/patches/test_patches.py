@@ -153,7 +153,7 @@ def with_frameworks(folder):
     assert unregistered() == []
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_so_it_does_with_frameworks_threads_and_tiles(launch, with_deepspeed, tmp_path):
     launch(with_frameworks, tmp_path)
 

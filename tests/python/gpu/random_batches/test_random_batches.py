@@ -67,7 +67,7 @@ def cases():
     return [pytest.param(launch, edges, id=str(launch)) for launch, edges in drawn]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 @pytest.mark.parametrize("launch, edges", cases())
 def test_a_launch_trains_on_its_batches(gpus, tmp_path, launch, edges):
     counts = run(gpus, launch, tmp_path)
@@ -81,6 +81,14 @@ def launches_with_variable():
     return [drawing.draw_for_variable(seed, SHARDS_WITH_VARIABLE) for seed in SEEDS_WITH_VARIABLE]
 
 
+@pytest.mark.cases(
+    prerelease=[
+        "1,ranks=2,nodes=1,sm100",
+        "5,ranks=2,nodes=2,sm90",
+        "6,ranks=3,nodes=1,sm100",
+        "13,ranks=2,nodes=1,sm90",
+    ]
+)
 @pytest.mark.thorough
 @pytest.mark.parametrize("launch", launches_with_variable(), ids=str)
 def test_a_launch_trains_with_the_variable(gpus, tmp_path, launch):
@@ -99,7 +107,7 @@ def train_with_any_stride_for_one_query(launch, folder):
         return training.train(launch, folder)
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_planted_fault_is_found_and_its_batch_is_shown(gpus, tmp_path):
     message = r"(?s)should be 1 for input_names::Stats.*seed 541,.*split='keys'.*Pack\(lengths=\["
     with pytest.raises(pytest.fail.Exception, match=message):
