@@ -9,6 +9,7 @@ import torch.distributed as dist
 from support.split.jobs import Net, compare, error, expecting
 from support.split.weights import MIXED, norm_of
 from torch import nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
 from transformers.utils import ModelOutput
 
 pytestmark = [pytest.mark.slow, pytest.mark.oldest]
@@ -123,7 +124,19 @@ def previous_output_on_the_model(job):
         job.step(model)
 
 
+def kernel_chosen_for_the_call(job):
+    """The choice holds for a replay of the call, and for nothing after it."""
+    model = job.wrap()
+    for step in range(3):
+        with sdpa_kernel(SDPBackend.MATH):
+            loss = error(model(job.batch()), 1)
+        job.backward(job.gathered(loss, step == 2), model)
+        job.step(model)
+        job.log.append(torch.backends.cuda.flash_sdp_enabled())
+
+
 LOOPS = retained_hidden_states, clamped_before_backward, clipping_hook, previous_output_on_the_model
+LOOPS += (kernel_chosen_for_the_call,)
 
 
 @pytest.mark.parametrize("loop", LOOPS)

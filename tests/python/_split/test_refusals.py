@@ -78,6 +78,23 @@ def test_an_error_names_the_causes_of_different_branches(launch):
         assert "does not branch on a value of its own process" in text, text
 
 
+def _with_derivatives_of_different_calls():
+    set_variable(2)
+    job = Job("DDP")
+    model = job.wrap()
+    inputs = [job.batch(40).requires_grad_() for _ in range(2)]
+    losses = [model(x).mean() for x in inputs]
+    with pytest.raises(seqsync.Error) as raised:
+        torch.autograd.grad(losses[job.rank], inputs[job.rank])
+    return str(raised.value)
+
+
+@pytest.mark.thorough
+def test_derivatives_of_different_calls_are_refused(launch):
+    for text in launch(_with_derivatives_of_different_calls):
+        assert "the ranks are at different lines" in text, text
+
+
 def _wait_in_a_store():
     os.environ["SEQSYNC_STEP_TIMEOUT"] = "2s"
     set_variable(2)

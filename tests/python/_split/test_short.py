@@ -45,6 +45,20 @@ def test_only_long_batches_get_a_turn(launch):
     assert any("runs batches of up to 160 tokens whole" in x for x in results[0][0])
 
 
+@expecting(whole=True)
+def second_call_after_a_whole_one(job):
+    model = job.wrap(short.Noted)
+    for lengths in short.each_step(job, [[[200]] * 2, [[90]] * 2, [[90, 90]] * 2]):
+        job.backward(sum(error(model(job.batch(x)), 1) for x in lengths), model)
+        job.step(model)
+
+
+def test_a_whole_call_counts_until_its_backward_pass(launch):
+    """Two whole calls together would need more memory than any turn so far."""
+    (probes,), _ = probes_by_rank(launch(compare, 2, [("DDP", second_call_after_a_whole_one)]))
+    assert probes["steps"][1:] == [[90], [90, -90, -90]]
+
+
 @prerelease
 @needs_fsdp
 @pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])

@@ -146,7 +146,7 @@ def fitting(job):
         encode(job, vae, clip(job))
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
 def test_calls_that_fit_run_whole_without_a_meeting(launch):
     assert launch(compare, fitting, "auto") == [[], []]
 

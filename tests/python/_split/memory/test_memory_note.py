@@ -35,6 +35,7 @@ def noting(*phrases):
     text = output.getvalue()
     assert raised.type is OutOfMemoryError and text.count("seqsync: ") == 1, text
     assert all(phrase in text for phrase in phrases), text
+    assert "an unknown amount" not in text, text  # the allocator's error has the sizes
     assert text.count("is fragmented") == (f"Set {SETTING}" in phrases), text
 
 
@@ -74,6 +75,16 @@ def short_backward(job):
     job.nets[0].last.register_full_backward_hook(allocate_too_much)
     with threshold("1000"), noting("backward pass", SHORT):
         model(job.batch()).sum().backward()
+
+
+def after_a_short_step(job):
+    """The short call has had its backward pass, so it is not to blame."""
+    with threshold("1000"):
+        job.wrap()(job.batch()).sum().backward()
+    y = 2 * job.batch().requires_grad_()
+    y.register_hook(allocate_too_much)
+    with noting("backward pass", "Next: Compute the loss in chunks"):
+        y.sum().backward()
 
 
 def outside(job):
@@ -117,6 +128,7 @@ def run(folder, script, wrapper):
 
 
 SCRIPTS = forward, fragmented, backward, short_forward, short_backward, outside, never_found
+SCRIPTS += (after_a_short_step,)
 
 
 @pytest.mark.parametrize("script, wrapper", [*((x, "DDP") for x in SCRIPTS), (forward, "FSDP2")])
