@@ -53,7 +53,7 @@ def test_own_loops(launch, drivers, workers, size, count):
 
 @thorough
 @pytest.mark.parametrize("driver", ["DDP", *["FSDP2"] * has("torch", "2.6")])
-def test_what_few_seeds_draw(launch, driver):
+def test_reentrant_checkpoints_and_second_calls(launch, driver):
     states = "attribute", "generator", "kept loss"
     reentrant = Script(driver, reentrant=True, states=states, between=["gather", "nothing"] * 2)
     two_calls = Script(driver, reentrant=False, states=states, between=["second call"] * 4)
