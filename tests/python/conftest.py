@@ -3,6 +3,7 @@
 Ranks are forked from pytest, which has imported PyTorch and the test modules once.
 """
 
+import collections
 import contextlib
 import functools
 import gc
@@ -54,14 +55,29 @@ def _mark_named_case(item):
                 item.add_marker(name)
 
 
+def _check_named_cases(items):
+    """An id that no case has would silently move the renamed case to another set."""
+    found = collections.defaultdict(set)
+    for item in items:
+        if item.get_closest_marker("cases"):
+            found[item.function].add(item.callspec.id)
+    for function, ids in found.items():
+        marks = (x for x in function.pytestmark if x.name == "cases")
+        named = {each for mark in marks for ids in mark.kwargs.values() for each in ids}
+        if stale := named - ids:
+            raise pytest.UsageError(f"{function.__name__} has no case with the id {sorted(stale)}")
+
+
 @pytest.hookimpl(tryfirst=True)  # before xdist reads the groups, and -m the markers
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
     """Slow tests go first, so that xdist's workers end at about the same time. One worker runs all
     tests on mock GPUs, whose server is slow to start."""
     for item in items:
         if "gpus" in item.fixturenames:
             item.add_marker(pytest.mark.xdist_group("gpus"))
         _mark_named_case(item)
+    if not any("[" in x for x in config.args):  # which selects single cases
+        _check_named_cases(items)
     items.sort(key=lambda item: not item.get_closest_marker("slow"))
 
 
@@ -172,10 +188,11 @@ def ranks(tmp_path):
 
 
 def _join_with_gloo(folder):
+    from support.gpus import set_launcher_variables
     from support.groups import gloo
 
-    local = {"LOCAL_RANK": os.environ["RANK"], "LOCAL_WORLD_SIZE": os.environ["WORLD_SIZE"]}
-    os.environ.update(local, MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
+    os.environ["LOCAL_RANK"] = os.environ["RANK"]
+    set_launcher_variables()
     gloo(folder)
 
 

@@ -71,12 +71,12 @@ def compare_in_framework(cases):
     lines, runs = compare(2, cases)
     if cases[0][0] != "Trainer":  # Lightning runs its last batch inside the optimizer's step
         assert not any("sums the gradients of each turn" in line for line in lines)
-    # Validation may run whole. With a threshold, so may all batches but the longest.
-    own = [split["own tokens"] for split, _, _ in runs]
-    total = [split["tokens"] for split, _, _ in runs]
-    assert sum(own) < 0.8 * sum(total)
-    for (_, script), own_tokens, tokens in zip(cases, own, total, strict=True):
-        assert own_tokens < (0.8 if script.threshold == "0" else 1) * tokens, script
+    assert any("long and whole" in plain for _, plain, _ in runs)
+    for (_, script), (split, _, _) in zip(cases, runs, strict=True):
+        assert "long and whole" not in split, script
+    # Validation may run whole, and so may short batches.
+    own = sum(split["own tokens"] for split, _, _ in runs)
+    assert own < 0.8 * sum(split["tokens"] for split, _, _ in runs)
 
 
 @pytest.mark.parametrize(

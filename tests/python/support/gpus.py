@@ -55,7 +55,11 @@ def with_small_buckets(function, *arguments):
 WITHOUT_VALUES = mock_gpu.settings(without_values=1)
 
 
-def join(folder):
+def set_launcher_variables():
     size = os.environ["WORLD_SIZE"]
     os.environ.update(LOCAL_WORLD_SIZE=size, MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # never used
+
+
+def join(folder):
+    set_launcher_variables()
     process_group("nccl", folder)

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch import nn
 
 from support.split import drivers
-from support.split.jobs import PROBES, WIDTH, Net, error
+from support.split.jobs import PROBES, WIDTH, Net, count, counted, error
 from support.split.short import threshold
 from support.versions import has
 
@@ -23,6 +23,7 @@ HABITS = "counts", "sum before", "weight after", "queue", "teacher"
 BETWEEN = "nothing", "nothing", "gather", "barrier", "draw", "own teacher", "second call"
 CLEARS = "after the step", "before the call", "after the call"
 THRESHOLDS = "", "", "0", "40"
+LONGEST = 170
 VARIABLES = {}
 
 
@@ -33,6 +34,15 @@ class Drawn(Net):
         self.norm = nn.BatchNorm1d(WIDTH) if "statistics" in self.states else nn.Identity()
         self.generator = torch.Generator().manual_seed(dist.get_rank())
         self.calls = 0
+        self.most_whole = int(script.threshold or LONGEST // 2)  # tokens, on 2 ranks
+
+    def run_block(self, block, x):
+        of_others = counted("tokens") - counted("own tokens")
+        y = super().run_block(block, x)
+        is_whole = counted("tokens") - counted("own tokens") == of_others
+        if is_whole and torch.is_grad_enabled() and x.shape[1] > self.most_whole:
+            count("long and whole")
+        return y
 
     def forward(self, x, notes):
         self.calls += 1
@@ -177,9 +187,9 @@ class Script:
     def model(self):
         return Drawn(self)
 
-    def lengths(self, rank, count):
+    def lengths(self, rank, batches):
         draw = random.Random(f"{self.seed} {rank}")
-        ranges = [(17, 40) if draw.random() < 0.6 else (41, 170) for _ in range(count)]
+        ranges = [(17, 40) if draw.random() < 0.6 else (41, LONGEST) for _ in range(batches)]
         return [draw.randint(*each) for each in ranges]
 
     def __call__(self, job):

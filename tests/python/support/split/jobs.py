@@ -31,6 +31,10 @@ def count(name, amount=1):
     probes[name] = probes.get(name, 0) + amount
 
 
+def counted(name):
+    return globals()["PROBES"].get(name, 0)
+
+
 class Block(nn.Module):
     def __init__(self):
         super().__init__()
