@@ -397,3 +397,19 @@ def peaks_with_maps(folder):
 @prerelease
 def test_unread_maps_cost_only_their_shards(gpus, tmp_path):
     assert max(gpus(peaks_with_maps, tmp_path, env={"MOCK_GPU_WITHOUT_VALUES": "1"})) < 0.65
+
+
+def hidden_states_of_several_samples(job):
+    """They are split along the samples and the tokens at once."""
+    model = job.wrap(llama)
+    for _ in range(2):
+        ids = torch.randint(1, 32, (3, 60))
+        mask = torch.arange(60) < torch.tensor([[60], [45], [20]])
+        output = model(input_ids=ids, attention_mask=mask, output_hidden_states=True)
+        job.backward(output.logits[mask].square().mean() + output.hidden_states[1].mean(), model)
+        job.step(model)
+
+
+@thorough
+def test_an_output_that_is_split_along_two_axes(launch):
+    launch(with_small_limits, compare, 2, [("DDP", hidden_states_of_several_samples)])

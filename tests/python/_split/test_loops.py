@@ -55,6 +55,22 @@ def test_ddp(launch, functions):
     launch(compare, 2, cases("DDP", *functions))
 
 
+def function_chosen_in_the_call(job):
+    class Choosing(Net):
+        def forward(self, x):
+            self.activation = getattr(self, "activation", torch.tanh)
+            return self.activation(super().forward(x))
+
+    model = job.wrap(Choosing)
+    job.train(model, lambda x, _: error(model(x), x))
+    assert job.nets[0].activation is torch.tanh
+
+
+@thorough
+def test_a_call_may_store_a_function(launch):
+    launch(compare, 2, cases("DDP", function_chosen_in_the_call))
+
+
 def replay_with_checkpoints(job):
     model = job.wrap(lambda: Net(reentrant=False))
     job.train(model, lambda *_: job.gathered(error(model(job.batch(40)), 1)), steps=2)
