@@ -3,7 +3,6 @@
 Ranks are forked from pytest, which has imported PyTorch and the test modules once.
 """
 
-import collections
 import contextlib
 import functools
 import gc
@@ -55,29 +54,26 @@ def _mark_named_case(item):
                 item.add_marker(name)
 
 
-def _check_named_cases(items):
-    """An id that no case has would silently move the renamed case to another set."""
-    found = collections.defaultdict(set)
-    for item in items:
-        if item.get_closest_marker("cases"):
-            found[item.function].add(item.callspec.id)
-    for function, ids in found.items():
-        marks = (x for x in function.pytestmark if x.name == "cases")
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(name):
+    """Refuses an id in `mark.cases` that no case has, since a renamed case would change its set."""
+    items = yield
+    if isinstance(items, list) and items:  # all cases of one function, before any selection
+        marks = items[0].iter_markers("cases")
         named = {each for mark in marks for ids in mark.kwargs.values() for each in ids}
-        if stale := named - ids:
-            raise pytest.UsageError(f"{function.__name__} has no case with the id {sorted(stale)}")
+        if named and (stale := named - {item.callspec.id for item in items}):
+            raise pytest.UsageError(f"{name} has no case with the id {sorted(stale)}")
+    return items
 
 
 @pytest.hookimpl(tryfirst=True)  # before xdist reads the groups, and -m the markers
-def pytest_collection_modifyitems(config, items):
+def pytest_collection_modifyitems(items):
     """Slow tests go first, so that xdist's workers end at about the same time. One worker runs all
     tests on mock GPUs, whose server is slow to start."""
     for item in items:
         if "gpus" in item.fixturenames:
             item.add_marker(pytest.mark.xdist_group("gpus"))
         _mark_named_case(item)
-    if not any("[" in x for x in config.args):  # which selects single cases
-        _check_named_cases(items)
     items.sort(key=lambda item: not item.get_closest_marker("slow"))
 
 

@@ -74,6 +74,8 @@ def compare_in_framework(cases):
     assert any("long and whole" in plain for _, plain, _ in runs)
     for (_, script), (split, _, _) in zip(cases, runs, strict=True):
         assert "long and whole" not in split, script
+        most = 0.8 if script.threshold == "0" else 1
+        assert split["own tokens"] < most * split["tokens"], script
     # Validation may run whole, and so may short batches.
     own = sum(split["own tokens"] for split, _, _ in runs)
     assert own < 0.8 * sum(split["tokens"] for split, _, _ in runs)

@@ -33,14 +33,8 @@ GROUPS = {
         loops.collective_between_the_layers,
         loops.language_model,
     ),
-    # These reach code that runs only on GPUs, as on autograd's own thread.
-    "branches": cases(
-        "DDP",
-        loops.static_graph,
-        loops.checkpoint_of_the_model,
-        loops.hidden_states,
-        loops.loss_on_padded_positions,
-    ),
+    # On GPUs, DDP keeps its own group, and autograd's thread repeats a checkpointed call.
+    "autograd": cases("DDP", loops.static_graph, loops.checkpoint_of_the_model),
     "states": cases(
         "DDP",
         states.generators_of_the_model,
@@ -54,7 +48,7 @@ GROUPS = {
 }
 
 
-@pytest.mark.cases(prerelease=["loops", "branches", "FSDP2"])
+@pytest.mark.cases(prerelease=["loops", "FSDP2"])
 @pytest.mark.parametrize("name", GROUPS)
 def test_loops(gpus, tmp_path, name):
     gpus(compare_on_gpus, tmp_path, 2, GROUPS[name], imports=["accelerate.accelerator"])

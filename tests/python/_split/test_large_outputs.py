@@ -406,6 +406,7 @@ def hidden_states_of_several_samples(job):
         ids = torch.randint(1, 32, (3, 60))
         mask = torch.arange(60) < torch.tensor([[60], [45], [20]])
         output = model(input_ids=ids, attention_mask=mask, output_hidden_states=True)
+        assert_lazy(output.hidden_states[1])
         job.backward(output.logits[mask].square().mean() + output.hidden_states[1].mean(), model)
         job.step(model)
 
