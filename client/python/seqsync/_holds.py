@@ -97,9 +97,6 @@ class Gate:
             self.holds.discard(hold)
             self._changed.notify_all()
 
-    def is_open(self) -> bool:
-        return self._passage is _Passage.OPEN
-
     def expects_restart(self) -> bool:
         """Returns whether a job that has lost its daemon may still be reopened in time."""
         if self._cause:

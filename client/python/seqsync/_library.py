@@ -36,7 +36,7 @@ def _load(name: str) -> ctypes.CDLL:
     try:
         return ctypes.CDLL(str(NATIVE / "lib" / name))
     except OSError as error:
-        text = f"cannot load {name}: {error}; install seqsync with pip (docs/guide/install.md)"
+        text = f"cannot load {name}: {error}; install seqsync with pip"
         raise Error(text, "CONFIG") from error
 
 

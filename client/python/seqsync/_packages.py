@@ -13,6 +13,7 @@ import sys
 import sysconfig
 import threading
 import traceback
+from types import FrameType
 
 _TABLE = """
 package             frames  collectives  hooks  functions  objects  globals  zero  outputs  callers
@@ -84,6 +85,24 @@ def is_installed(file: str) -> bool:
     The source of an editable installation does not, and so counts as a part of the script.
     """
     return os.path.normpath(file).startswith(_installation_folders(tuple(sys.path)))
+
+
+def caller_line(default: str | None = None) -> str:
+    """Returns the file and the line of the innermost caller outside PyTorch and seqsync."""
+    frame = sys._getframe()
+    while frame.f_back and is_skipped(frame):
+        frame = frame.f_back
+    if default is not None and is_skipped(frame):
+        return default
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+
+def is_of_seqsync(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith("seqsync.")
+
+
+def is_skipped(frame: FrameType) -> bool:
+    return package_of(str(frame.f_globals.get("__name__"))) in SKIPPED_FRAMES
 
 
 def script_place() -> tuple[str, int] | None:

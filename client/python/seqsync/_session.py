@@ -419,11 +419,6 @@ class Session:
         return self._handle
 
     @property
-    def connection(self) -> object:
-        """An object that is replaced when `close` or `reconnect` frees the shared buffers."""
-        return self._handle
-
-    @property
     def _in_handler(self) -> bool:
         """With the lock held: whether the caller is a signal handler that runs during a wait."""
         return bool(self._waiting.gi_running)  # type: ignore[attr-defined]

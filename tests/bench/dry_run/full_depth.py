@@ -13,7 +13,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from dry_run import models, operations, ranks
-from seqsync.torch._split.short.limits import Limits
+from seqsync.torch._split.short.demand import Demand
 
 CONTEXT_BYTES = 2 << 30  # assumed, for CUDA's context and the workspaces of cuDNN
 
@@ -60,13 +60,13 @@ def saved_by_layer(blocks, loss):
 @contextlib.contextmanager
 def predicting_more(token_bytes):
     """Adds so many bytes for each token of a rank to the predicted memory of a call."""
-    of_whole, of_turn = Limits.bytes_of_whole, Limits.bytes_of_turn
+    of_whole, of_turn = Demand.bytes_of_whole, Demand.bytes_of_turn
 
-    def bytes_of_whole(limits, tokens, *others):
-        return of_whole(limits, tokens, *others) + token_bytes * tokens
+    def bytes_of_whole(demand, tokens, *others):
+        return of_whole(demand, tokens, *others) + token_bytes * tokens
 
-    def bytes_of_turn(limits, tokens, samples, size):
-        return of_turn(limits, tokens, samples, size) + token_bytes * tokens / size
+    def bytes_of_turn(demand, tokens, samples, size, *others):
+        return of_turn(demand, tokens, samples, size, *others) + token_bytes * tokens / size
 
-    with mock.patch.multiple(Limits, bytes_of_whole=bytes_of_whole, bytes_of_turn=bytes_of_turn):
+    with mock.patch.multiple(Demand, bytes_of_whole=bytes_of_whole, bytes_of_turn=bytes_of_turn):
         yield

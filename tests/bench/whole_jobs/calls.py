@@ -6,8 +6,8 @@ from typing import NamedTuple
 import mock_gpu
 import torch
 
-from seqsync.torch._split.calls import fitting
-from seqsync.torch._split.memory import holders
+from seqsync.torch._split.calls import facts
+from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
 from whole_jobs.recipes import common
 
@@ -37,11 +37,15 @@ class CallObserver(common.Log):
         self._running = []
         self._peak = self._nccl = 0
         self._sizes = None  # of a call that is offered, and may be fitted again
-        fit, count_call, backward = fitting.fit, WatchedModel.count_call, torch.Tensor.backward
+        assess, count_call, backward = (
+            facts.assess,
+            WatchedModel.count_call,
+            torch.Tensor.backward,
+        )
 
-        def observed_fit(model, module, sizes, samples, *others):
-            found = fit(model, module, sizes, samples, *others)
-            self._begin(model, module, sizes, samples, found)
+        def observed_assess(model, module, inputs, shape, *others):
+            found = assess(model, module, inputs, shape, *others)
+            self._begin(model, module, shape, found)
             return found
 
         def observed_count(model, module, plan):
@@ -53,7 +57,7 @@ class CallObserver(common.Log):
             backward(*args, **kwargs)
             self._end_calls()
 
-        fitting.fit = observed_fit
+        facts.assess = observed_assess
         WatchedModel.count_call = observed_count
         torch.Tensor.backward = observed_backward
 
@@ -65,13 +69,13 @@ class CallObserver(common.Log):
         print(*(f"rank {common.rank()}: {x}" for x in self._calls), sep="\n", flush=True)
         return Record(self._calls, self._peak, self._nccl)
 
-    def _begin(self, model, module, sizes, samples, fit):
-        if sizes == self._sizes:
+    def _begin(self, model, module, shape, found):
+        if shape.sizes == self._sizes:
             return
         self._end_calls(keeps_training=True)
-        self._sizes = sizes
-        predicted = _predictions(model, module, sizes, samples, fit)
-        call = Call(torch.is_grad_enabled(), fit.tokens, predicted, torch.cuda.memory_allocated())
+        self._sizes = shape.sizes
+        predicted = _predictions(model, module, shape, found)
+        call = Call(torch.is_grad_enabled(), found.tokens, predicted, torch.cuda.memory_allocated())
         self._calls.append(call)
         self._running.append(call)
 
@@ -93,17 +97,17 @@ class CallObserver(common.Log):
         self._running = [x for x in self._running if keeps_training and x.has_gradients]
 
 
-def _predictions(model, module, sizes, samples, fit):
-    has_gradients = torch.is_grad_enabled()
-    kinds = (model.short_calls.limits(module, x) for x in (has_gradients, True))
-    limits = next((x for x in kinds if x.can_predict(sizes, fit.tokens)), None)
-    if limits is None:
+def _predictions(model, module, shape, found):
+    if not torch.is_grad_enabled():
+        prediction = facts.predict_without_gradients(model, module, shape, found.tokens)
+        return {1: prediction.whole[found.fit.defers_logits]} if prediction else {}
+    limits = model.short_calls.limits(module, True)
+    nearest = limits.nearest(facts.kind_of_call(model, module), shape, found.tokens)
+    if not (nearest.demand and nearest.is_in_reach):
         return {}
-    tokens = limits.equivalent(sizes, fit.tokens)
-    predicted = {1: limits.bytes_of_whole(tokens, samples, fit.defers_logits)}
-    if not has_gradients:
-        return predicted
+    size = nearest.tokens, shape.samples
+    predicted = {1: nearest.demand.bytes_of_whole(*size, found.fit.defers_logits)}
     for ranks in range(2, common.ranks() + 1):
-        predicted[ranks] = limits.bytes_of_turn(tokens, samples, ranks)
-    gradients = holders.missing_gradients(common.device())
+        predicted[ranks] = nearest.demand.bytes_of_turn(*size, ranks)
+    gradients = sum(watched.missing_gradients(common.device()).values())
     return {ranks: nbytes + gradients for ranks, nbytes in predicted.items()}

@@ -26,8 +26,8 @@ FOREIGN = {
     "torch._models.adapter": "_cp_plan",
     "torch._models.compiled_layers": "_z3_leaf",
     "torch._models.wrap": "_gradient_checkpointing_func",
-    "torch._split": "_clean_inflight_param_registry _current_frames _getframe _replace "
-    "_running_engine_backward",
+    "torch._split": "_clean_inflight_param_registry _current_frames _fields _getframe _make "
+    "_replace _running_engine_backward",
     "torch._models.batch_loop.collectives": "_getframe",
     "torch._models.frameworks": "_is_accelerate_prepared",
     "integrations.collectives": "_getframe",

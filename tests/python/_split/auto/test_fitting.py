@@ -29,7 +29,8 @@ import seqsync
 import seqsync.torch
 from seqsync import _run_job
 from seqsync.torch._internals import compat
-from seqsync.torch._split.calls import fitting
+from seqsync.torch._split.decision import fitting
+from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.watched import MARK
 from seqsync.torch._split.short import room
 
@@ -164,8 +165,8 @@ def one_rank_fails(job):
 
 
 def _with_a_failure_in_one_group():
-    def guarded(*arguments):
-        return fitting.Fit(arguments[-1], fits_whole=True, may_fail=True)
+    def guarded(_):
+        return fitting.Fit(Reason.FITS, may_fail=True)
 
     with mock.patch.object(fitting, "_without_gradients", guarded):
         compare(2, cases("ZeRO-2", one_rank_fails))

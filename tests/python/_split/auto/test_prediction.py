@@ -17,7 +17,7 @@ from torch.utils.checkpoint import checkpoint
 from seqsync.torch._internals import compat
 from seqsync.torch._split.model.watched import MARK
 from seqsync.torch._split.short import head
-from seqsync.torch._split.short.tokens import TokenCounts, sizes_of
+from seqsync.torch._split.short.tokens import Shape
 
 pytestmark = pytest.mark.skipif(
     not compat.SHOWS_SAVED_TENSORS, reason="this PyTorch does not show its saved tensors"
@@ -128,14 +128,17 @@ def ratios_of(case, folder):
             peak_of_call(model, case, MEASURED_TOKENS)
     watched = vars(module)[MARK]
     limits = watched.short_calls.limits(watched.module, not case.is_frozen)
+    (demand,) = limits.demands()
 
     def ratio(tokens, has_gradients):
+        """Beyond the measured length, the prediction assumes the square. These models have less."""
         with torch.set_grad_enabled(has_gradients):
-            return limits.bytes_of_whole(tokens, 1, False) / peak_of_call(model, case, tokens)
+            predicted = demand.bytes_of_whole(tokens, 1, False)
+            return predicted / peak_of_call(model, case, tokens), demand.lengthening(tokens, 1)
 
     training = [] if case.is_frozen else [ratio(x, True) for x in LATER_TOKENS]
     inference = [ratio(x, False) for x in LATER_TOKENS]
-    assert limits.demand.tokens == MEASURED_TOKENS  # so no longer call has had a turn
+    assert limits.demands() == [demand]  # so no longer call has had a turn
     return training, inference
 
 
@@ -174,21 +177,29 @@ def test_the_prediction_bounds_the_peak(gpus, tmp_path, name):
     env = mock_gpu.settings(without_values=True, longest_index=2 * max(LATER_TOKENS))
     imports = [LLAMA] if case.is_llama else []
     for training, inference in gpus(ratios_of, case, tmp_path, env=env, imports=imports):
-        assert all(1 <= x <= case.most for x in training), training
-        assert all(1 <= x <= 2 for x in inference), inference
+        assert all(1 <= x <= case.most * longer for x, longer in training), training
+        assert all(1 <= x <= 2 * longer for x, longer in inference), inference
 
 
 def test_a_call_grows_with_its_fastest_part():
-    def sizes(text, patches):
+    def shape(text, patches):
         inputs = {"ids": torch.ones(1, text, dtype=torch.long), "pixels": torch.ones(patches, 3)}
-        return sizes_of(inputs, 0)
+        return Shape.of(inputs, 0)
 
-    counts = TokenCounts()
-    measured = sizes(2000, 8000)
-    counts.add(measured, 8000, {2000, 8000}, 2)
-    assert counts.growth_of_parts(sizes(6000, 2000), measured) == 3
-    assert counts.growth_of_parts(sizes(1500, 4000), measured) == 0.75
-    assert counts.growth_of_parts(measured, sizes(2000, 0)) == math.inf
+    measured = shape(2000, 8000)
+    assert shape(6000, 2000).growth_over(measured) == 3
+    assert shape(1500, 4000).growth_over(measured) == 0.75
+    assert measured.growth_over(shape(2000, 0)) == math.inf
+
+
+def test_a_call_grows_with_an_integer():
+    def shape(tokens, kept):
+        return Shape.of({"ids": torch.ones(1, tokens, dtype=torch.long), "logits_to_keep": kept}, 0)
+
+    measured = shape(8000, 2000)
+    assert shape(8000, 6000).growth_over(measured) == 3
+    assert shape(2400, 2000).growth_over(measured) == 1
+    assert shape(8000, 0).flags != measured.flags  # since 0 keeps all logits
 
 
 def deferring_under_fsdp2(folder):

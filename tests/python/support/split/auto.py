@@ -7,10 +7,11 @@ from unittest import mock
 
 import torch
 
-from seqsync.torch._split.memory import holders
+from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.short import room
+from seqsync.torch._split.short.demand import Demand
 from seqsync.torch._split.short.limits import Limits
 from support.split.jobs import compare
 
@@ -33,27 +34,28 @@ def chosen_sizes():
 @contextlib.contextmanager
 def drawn_memory():
     """Draws the free memory for each batch, from too little for its turn to more than it needs."""
-    original = Limits.can_predict
+    original = Limits.nearest
     needed = 0
 
-    def can_predict(limits, sizes, tokens):
+    def nearest(limits, *arguments):
         nonlocal needed
-        if is_possible := original(limits, sizes, tokens):
-            needed = limits.bytes_of_whole(tokens, 1, False)
-        return is_possible
+        found = original(limits, *arguments)
+        if found.demand and found.is_in_reach:
+            needed = found.demand.bytes_of_whole(found.tokens, 1, False)
+        return found
 
     def free_bytes(device):
         share = random.Random(training.batches).choice([0.2, 1.4, 1.4, 4])
-        return holders.missing_gradients(device) + share * needed
+        return sum(watched.missing_gradients(device).values()) + share * needed
 
-    with mock.patch.object(Limits, "can_predict", can_predict):
+    with mock.patch.object(Limits, "nearest", nearest):
         with mock.patch.object(room, "free_bytes", free_bytes):
             yield
 
 
 def nothing_fits_whole():
     """Every batch of a usual length then needs a turn, for which two ranks are enough."""
-    return mock.patch.object(Limits, "bytes_of_whole", lambda *_: math.inf)
+    return mock.patch.object(Demand, "bytes_of_whole", lambda *_: math.inf)
 
 
 def compare_in_drawn_memory(cases, value="auto", device="cpu"):

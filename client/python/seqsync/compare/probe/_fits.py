@@ -20,24 +20,25 @@ class FitWatch:
         self._fits: weakref.WeakKeyDictionary[Any, dict[int, bool]] = weakref.WeakKeyDictionary()
         self._has_whole_inference = False
 
-    def install(self, fitting: Any) -> None:
-        original = fitting.fit
+    def install(self, facts: Any) -> None:
+        original = facts.assess
 
-        def fit(model: Any, *args: Any, **kwargs: Any) -> Any:
+        def assess(model: Any, *args: Any, **kwargs: Any) -> Any:
             found = original(model, *args, **kwargs)
             has_gradients = torch.is_grad_enabled()
             fits = self._fits.setdefault(model, {})
             fits.pop(model.planned_calls, None)  # That call has not come to a plan.
             if has_gradients:
-                fits[model.planned_calls] = found.fits_whole
-            elif found.tokens <= fitting.PROMPT_TOKENS:
+                fits[model.planned_calls] = found.fit.is_whole
+            elif found.tokens <= facts.PROMPT_TOKENS:
                 return found
-            if model.run.is_auto:
-                return fitting.Fit(found.tokens, False)
-            self._has_whole_inference |= found.fits_whole and not has_gradients
+            # A call that may get no turn for balance would need more memory in one.
+            if model.run.is_auto and found.fit.is_whole and found.fit.may_balance:
+                return facts.Assessment(facts.Fit(facts.Reason.REQUIRED), found.tokens)
+            self._has_whole_inference |= found.fit.is_whole and not has_gradients
             return found
 
-        fitting.fit = fit
+        facts.assess = assess
 
     def write_to(self, record: RankRecord) -> None:
         record.has_whole_inference = self._has_whole_inference
@@ -52,5 +53,5 @@ class FitWatch:
 
 def _limit_of(model: Any) -> int | None:
     threshold: int | None = model.run.threshold()
-    found = min(model.short_calls.most_tokens.values(), default=None)
+    found = min((x.tokens for x in model.short_calls.found_limits.values()), default=None)
     return found if threshold is None else threshold

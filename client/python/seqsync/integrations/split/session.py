@@ -40,7 +40,9 @@ class SplitRun:
         self.has_started = False
         self.has_full_graphs = False
         self._reported: set[str] = set()
-        self._splits: set[str] = set()  # the parts of `note_split`'s lines that the log has
+        # Whether the log says that a module is split, by its name and the limit of tokens
+        self._splits: dict[tuple[str, int | None], bool] = {}
+        self._sums = ""  # as the log has said
         self._is_explained = False  # the log says what is split, or why nothing is
         self._accelerator: weakref.ref[Any] | None = None  # that has prepared a model last
         self._modules: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -113,17 +115,27 @@ class SplitRun:
         _option_variables.skips_padding()  # raises for a wrong value, before a turn can fail of it
         return _option_variables.memory_options()
 
-    def note_split(self, names: str, size: int) -> None:
+    def note_split(self, name: str) -> None:
+        """Logs the first module at once, and further ones together when a step or a round ends."""
         self._is_explained = True
+        key = name, self.threshold()
+        is_due = key in self._splits or not self._splits
+        self._splits.setdefault(key, False)
+        if is_due:
+            self._report_splits()
+
+    def _report_splits(self) -> None:
+        names = [name for (name, _), is_logged in self._splits.items() if not is_logged]
+        if not names:
+            return
+        self._splits = dict.fromkeys(self._splits, True)
         threshold = self.threshold()
         limit = f", and runs batches of up to {threshold} tokens whole" if threshold else ""
+        size = self.size()
         groups = f"up to {size} ranks if needed" if self.is_auto else f"groups of {size} ranks"
-        text = f"splits {names} over {groups}{limit}"
-        if text not in self._splits:
-            self._splits.add(text)
-            sums = _who_sums()
-            self.report(text if sums in self._splits else text + sums, logging.INFO)
-            self._splits.add(sums)
+        earlier, self._sums = self._sums, _who_sums()
+        sums = "" if self._sums == earlier else self._sums
+        self.report(f"splits {', '.join(names)} over {groups}{limit}{sums}", logging.INFO)
 
     def note_whole(self, reason: str = "") -> None:
         """The caller warns of the `reason`, so no later warning repeats it."""
@@ -131,6 +143,7 @@ class SplitRun:
 
     def after_step(self, optimizer: Any) -> None:
         """Says at the first optimizer step why nothing has been split."""
+        self._report_splits()
         if self._is_explained:
             return
         self.find_models()
@@ -157,18 +170,28 @@ class SplitRun:
         if text in self._reported or not _is_rank_0():
             return
         self._reported.add(text)
-        # Python hides INFO by default, but this line is to appear wherever a warning would.
-        if _log.isEnabledFor(logging.WARNING):
-            handlers = _log.handlers + logging.root.handlers
-            if not handlers or any(x.level > level for x in handlers):
-                level = logging.WARNING
-            line = f"seqsync: {VARIABLE}={self._value} {text}"
-            _log.handle(_log.makeRecord(_log.name, level, "seqsync", 0, line, (), None))
+        # As for a warning, only a setting that names seqsync silences this line.
+        if _log.level > logging.WARNING:
+            return
+        line = f"seqsync: {VARIABLE}={self._value} {text}"
+        levels = [x.level for x in _handlers()]
+        if not _log.isEnabledFor(logging.WARNING) or min(levels, default=0) > logging.WARNING:
+            print(line, file=sys.stderr)
+            return
+        if max(levels, default=logging.WARNING) > level:  # Python hides INFO by default.
+            level = logging.WARNING
+        _log.handle(_log.makeRecord(_log.name, level, "seqsync", 0, line, (), None))
 
     def report_overruled(self) -> None:
         self._is_explained = True
         self.report("is ignored, since the script calls parallelize")
         _option_variables.warn_if_overruled()
+
+
+def _handlers() -> list[logging.Handler]:
+    """Returns those that get our records. A script may have replaced `logging.root` since."""
+    root = _log.parent if _log.propagate else None
+    return _log.handlers + (root.handlers if root else [])
 
 
 def _who_sums() -> str:

@@ -101,6 +101,7 @@ class Jobs:
         self.has_independent_groups = False  # the script averages, so one group may fail alone
         self._survives_restarts = False
         self.shares_streams = False  # whether the script draws the same numbers on all ranks
+        self.has_unfused_attention = False  # PyTorch would store its scores in a whole call
         self.is_training = False  # whether the latest step has gradients
         self.loss = LatestLoss()
         self.layers = layers  # each shape of attention so far, with its calls in one step

@@ -11,7 +11,7 @@ on one rank. So each step first catches up with it:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from typing import NamedTuple
 
 import torch
@@ -42,6 +42,17 @@ class History(NamedTuple):
     layers: Counter[Layer]
 
 
+class TurnOptions(NamedTuple):
+    """Says what SEQSYNC_SPLIT knows of the running call. The defaults hold for any other."""
+
+    unused: Set[int] = frozenset()  # the ids of the weights that it cannot reach
+    are_weights_compared: bool = False  # by an earlier turn of the call, and unchanged since
+    turns: int = 1  # the steps that have the same weights, of which the first compares for all
+    must_measure: bool = False  # its activations, whatever its step
+    # The position and the write count of each tensor that the owner has sent, by its id
+    received: Mapping[int, tuple[int, int]] = {}
+
+
 class Runtime:
     """Counts the steps of a context, and keeps its parameters equal on all ranks.
 
@@ -67,6 +78,7 @@ class Runtime:
         self.overwrites = Overwrites()  # of such inputs
         # Only SEQSYNC_SPLIT has it. See _split/waiting/restarts.py.
         self.begin_attempt: Callable[[int], Callable[[], str | None]] | None = None
+        self.turn = TurnOptions()
         self.step_count = 0
         self.latest_step: Step | None = None
         self.dropout = Dropout()
@@ -159,7 +171,7 @@ class Runtime:
         gradients.queued &= compat.in_backward()  # a backward pass that raised leaves it set
         self.jobs.reopen_if_closed()
 
-        is_further_turn = self.weights.are_compared
+        is_further_turn = self.turn.are_weights_compared
         parameters = {} if is_further_turn else self.parameters.by_name()
         values = compared()
         # In these cases, the running call has already compared the weights.
@@ -186,18 +198,19 @@ class Runtime:
         self, parameters: dict[str, nn.Parameter], is_shared: bool, others: Mapping[str, object]
     ) -> set[str]:
         named = self._weights(parameters)
+        unused = self.turn.unused
         differing = set()
         try:
             if is_shared:
-                differing = self.weights.compare(self.group, named, self.device, others)
+                differing = self.weights.compare(self.group, named, self.device, others, unused)
             if new := self.weights.new(named):
                 weights.check_not_distributed(self.everyone, self.settings.module, new)
                 replicas.equalize(self.everyone, new.values())
             self.weights.remember(named)
             # Calls with a KV cache begin no step, and must not all read every weight.
             if is_shared and self._compared_step != self.step_count:
-                used = {name: x for name, x in named.items() if id(x) not in self.weights.unused}
-                self.parameters.compare(self.step_count, used, self.group)
+                used = {name: x for name, x in named.items() if id(x) not in unused}
+                self.parameters.compare(self.step_count, used, self.group, self.turn.turns)
                 self._compared_step = self.step_count
         except Error as error:
             # The other groups would otherwise wait for this one's gradients.

@@ -18,6 +18,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from seqsync import _packages
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.attention.choice import AttentionChoice
 from seqsync.torch._core.attention.head_exchange import HeadExchanges
@@ -48,6 +49,12 @@ class Dropout:
     def __init__(self) -> None:
         self.used_local_rng = False  # in the latest forward pass
         self.other_masks = 0  # how many masks have differed from those of one process
+        self.cause = ""  # of the first of them, with the model's line
+
+    def note_other_masks(self, cause: str) -> None:
+        if not self.other_masks:
+            self.cause = f"{cause} at {_packages.caller_line()}"
+        self.other_masks += 1
 
     @property
     def has_other_masks(self) -> bool:

@@ -11,7 +11,7 @@ import dataclasses
 import functools
 import os
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from torch import nn
@@ -48,8 +48,6 @@ class AdapterState:
     roots: tuple[nn.Module, ...] = ()  # the modules whose calls are split also without gradients
     latest: SplitCall | None = None
     outer_labels: Inputs | None = None  # set during a call that splits only the model's backbone
-    # The position and the write count of each tensor that the owner of a turn has sent, by its id
-    received: Mapping[int, tuple[int, int]] = {}
     suspended = False  # the script is inside `unsplit` or `generate`
     search: Search | None = None  # set while `generate` runs inside `split`
     was_asked = False  # the script has made a call with gradients inside `unsplit`

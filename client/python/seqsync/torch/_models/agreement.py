@@ -106,7 +106,8 @@ def _compared_at_start(
     descriptions = None
     if not adapter.per_rank:
         leaves = _input_leaves(module, inputs)
-        warn_of_hidden_data(leaves, "it cannot check that all ranks pass the same batch")
+        if running.turn is None:  # whose owner has just sent the batch
+            warn_of_hidden_data(leaves, "it cannot check that all ranks pass the same batch")
         if not any(kind == "forward_pre" for _, kind in counts):  # a hook may write through `.data`
             leaves = [_without_received_values(adapter, leaf) for leaf in leaves]
         descriptions = _describe_inputs(leaves, inputs)
@@ -121,8 +122,9 @@ def _compared_at_start(
 def _without_received_values(adapter: AdapterState, leaf: Leaf) -> Leaf:
     """A checksum waits for the GPU, and a tensor that one rank has just sent to all needs none."""
     path, x, in_object = leaf
-    if isinstance(x, Tensor) and id(x) in adapter.received:
-        position, writes = adapter.received[id(x)]
+    received = adapter.context.runtime.turn.received
+    if isinstance(x, Tensor) and id(x) in received:
+        position, writes = received[id(x)]
         if writes == compat.write_count(x):
             return Leaf(path, f"tensor {position} of the owner", in_object)
     return leaf

@@ -26,7 +26,7 @@ from seqsync.torch._internals.compat import buffers_of, parameters_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.family import Samples
 from seqsync.torch._sharded import moves, operand_log
-from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
+from seqsync.torch._sharded.call import MIN_TOKENS, OUTPUT, SplitCall, running
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.logits import head
 from seqsync.torch._sharded.lone_reads import reads
@@ -81,7 +81,7 @@ def complete(
             leaves_of({"the output": outputs}), "each rank gets the samples of all ranks there"
         )
         outputs = map_tensors(outputs, converter.convert)
-    call.operator = "the outputs or attributes of the call"  # for a gather without an operator
+    call.operator = f"{OUTPUT} or an attribute of the call"  # for a gather without an operator
     reads.share(converter.converted.values())
     if samples is None and call.in_forward and _may_gradients_differ(call):
         call.expect_equal_gradients(converter.final_outputs)
@@ -123,7 +123,7 @@ class _Converter:
         if type(x) is not Sharded and x.is_leaf and x.requires_grad:  # such as a parameter
             return x
         call = self._call
-        call.operator = f"the output {path}".strip()
+        call.operator = f"{OUTPUT} {path}".strip()
         if call.in_forward:  # a recomputation has entered the backward pass already
             self._watch_for_backward(x)
         is_large = is_split(x) and _is_large(path, x, self._small_bytes)

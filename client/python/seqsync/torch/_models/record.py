@@ -36,7 +36,7 @@ from seqsync.torch._models.report import (
     format_size,
     how_to_explain,
 )
-from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
+from seqsync.torch._sharded.call import MIN_TOKENS, OUTPUT, SplitCall, running
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
 from seqsync.torch._sharded.reporting.activations import Measurement
 from seqsync.torch._sharded.reporting.flops import imbalance
@@ -65,7 +65,6 @@ class StepRecord:
     def __init__(self, on_end: weakref.WeakMethod[Callable[[], None]] | None = None) -> None:
         self.has_warned = False
         self.has_split_training = False  # in any step
-        self.must_measure = False  # the running call, whatever its step
         self.checked: Footprint | None = None  # of a turn that has needed far more than was counted
         self.awaits_check = False  # of the running backward pass, which then calls `conclude`
         self._batches = Batches()
@@ -188,13 +187,13 @@ class StepRecord:
         gathers = (Gather(*where, nbytes) for where, nbytes in self._gathers.most_common())
         return [x for x in gathers if _is_kernel(x.operator)]
 
-    def measurement(self, module: nn.Module) -> Measurement | None:
-        """Returns a measurement for the activations of a call, if this step is measured."""
+    def measurement(self, module: nn.Module, is_required: bool) -> Measurement | None:
+        """Returns a measurement for the activations of a call, if one is due."""
         self._of_latest_turn = None
         self._has_turns |= running.turn is not None
         if not torch.is_grad_enabled():
-            return Measurement(module) if self.must_measure else None
-        if not (self.is_measured_step or self.must_measure) or compat.in_backward():
+            return Measurement(module) if is_required else None
+        if not (self.is_measured_step or is_required) or compat.in_backward():
             return None
         if self._measured_step != self._step:
             self._measured_step = self._step
@@ -203,7 +202,7 @@ class StepRecord:
         if reason := self._why_unmeasurable(module):
             self._give_up(reason)
             return None
-        if self.must_measure:
+        if is_required:
             return Measurement(module, predicts=True)
         return Measurement(module) if self._activations else None
 
@@ -366,7 +365,7 @@ def _is_kernel(operator: str) -> bool:
     """Returns whether the operator comes from outside PyTorch, so that its FLOPs are unknown."""
     if operator in ("whole", "BackwardHookFunction"):
         return False
-    if operator.startswith(("the output", "aten.", OPERAND_OF)):
+    if operator.startswith((OUTPUT, "aten.", OPERAND_OF)):
         return False
     namespaces = Tensor, torch, nn.functional, torch.distributed, torch.ops.aten
     return not any(hasattr(namespace, operator.rstrip("=")) for namespace in namespaces)

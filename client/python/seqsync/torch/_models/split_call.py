@@ -57,7 +57,7 @@ def run(
     adapter.latest = call
     tensors = list(tensors_of(batch.inputs).values())
     device = tree.device_of(module, tensors)
-    measurement = record.measurement(module)
+    measurement = record.measurement(module, call.runtime.turn.must_measure)
     start = start or agreement.begin_prepared_call(adapter, device)
     streams_differ = "streams" in start.differing
 

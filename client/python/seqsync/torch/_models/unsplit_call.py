@@ -123,7 +123,7 @@ def run(
         counter = contextlib.nullcontext(Counts())
     elif counter is None:
         counter = record.counting(module, inputs)
-    measurement = record.measurement(module)
+    measurement = record.measurement(module, adapter.context.runtime.turn.must_measure)
     with patched(adapter, "in_unsplit_call", True), entered(None), observing(measurement):
         with block.inside(None), counter as counts:
             result = yield args, kwargs

@@ -43,6 +43,7 @@ _CONTEXT_MAX = 1024  # tokens of a sample
 # A line of a model with over a hundred layers makes a few hundred exchanges in a forward pass.
 _MANY_EXCHANGES = 1000
 _UNTRACED_EXCHANGES = 200  # the first of a call, whose lines are not worth a look at the stack
+OUTPUT = "the output"  # begins the `operator` of a gather that is for the script
 READ_REMEDY = (
     "a sharded tensor is spread over the ranks, so all ranks must make the same uses of it, with "
     "equal operands; call seqsync.torch.whole(x) on every rank and use its result on one, or use "
@@ -314,7 +315,7 @@ def script_stack() -> list[tuple[str, int]]:
     stack = []
     frame: FrameType | None = sys._getframe()
     while frame:
-        if not _in_library(frame):
+        if not _packages.is_skipped(frame):
             stack.append((frame.f_code.co_name, frame.f_lineno))
         frame = frame.f_back
     return stack[::-1]
@@ -322,17 +323,7 @@ def script_stack() -> list[tuple[str, int]]:
 
 def source_line() -> str:
     """Returns the file and the line of the innermost caller outside PyTorch and seqsync."""
-    frame = sys._getframe()
-    while frame.f_back and _in_library(frame):
-        frame = frame.f_back
-    if running.turn and _in_library(frame):
-        return running.turn.line
-    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
-
-
-def _in_library(frame: FrameType) -> bool:
-    package, _, _ = str(frame.f_globals.get("__name__")).partition(".")
-    return package in _packages.SKIPPED_FRAMES
+    return _packages.caller_line(running.turn.line if running.turn else None)
 
 
 @compat.unrecorded

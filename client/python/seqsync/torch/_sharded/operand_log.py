@@ -24,6 +24,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from seqsync._packages import is_of_seqsync
 from seqsync._patching import patched
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running
@@ -105,7 +106,7 @@ class OperandLog:
     ) -> T:
         """Records an operator of the model, but not those that its rule runs on this rank."""
         frame = _caller()
-        if _is_in_seqsync(frame) or _is_in_own_hook():
+        if is_of_seqsync(frame) or _is_in_own_hook():
             return paused(compute)
         self._add_operands(name, () if name in CONVERSIONS else operands, frame)
         follows_choice = self._has_chosen(operands)
@@ -300,7 +301,7 @@ def _summary(x: Tensor) -> Tensor | StartedChecksum:
 def _caller(skips_seqsync: bool = False) -> FrameType:
     frame = sys._getframe(1)
     while frame.f_back and (
-        _only_passes(frame.f_globals.get("__name__")) or (skips_seqsync and _is_in_seqsync(frame))
+        _only_passes(frame.f_globals.get("__name__")) or (skips_seqsync and is_of_seqsync(frame))
     ):
         frame = frame.f_back
     return frame
@@ -309,7 +310,3 @@ def _caller(skips_seqsync: bool = False) -> FrameType:
 @functools.lru_cache(4096)
 def _only_passes(module_name: object) -> bool:
     return str(module_name).startswith(_PASSING)
-
-
-def _is_in_seqsync(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).startswith("seqsync.")

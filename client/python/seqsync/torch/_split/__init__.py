@@ -7,17 +7,18 @@ so the rest of the script runs once, as it does without the variable (the *plain
 
 Each of these layers imports only those above it. Start reading at calls/entry.py.
 
+    decision/   says whether a call runs whole or takes a turn, and why
     phases.py   says what a call is doing, and which threads take part in it
     waiting/    keeps a rank from waiting in vain for the others
     outputs/    gives the owner the results of its turn
     state/      gives a turn the attributes, variables and weights of its owner
     backward/   joins the turns to DDP, FSDP and ZeRO
-    short/      learns which batches are short enough to need no turn
+    short/      learns from turns how much memory a whole call would need
     reporting/  tells the daemon of the script's progress, for `seqctl`
     model/      keeps what lasts from one call of a model to the next
     memory/     says what holds the memory, for an out-of-memory error and for `explain`
     turns/      orders and runs the forward and backward passes
-    calls/      decides which calls take turns, and follows the script's backward pass
+    calls/      runs each call on its route, and follows the script's backward pass
 
 `seqsync/integrations/split` hands the script's models to this folder. It lies outside, because
 Python loads it at its start, also in launchers that never import PyTorch.

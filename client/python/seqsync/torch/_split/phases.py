@@ -23,15 +23,17 @@ import contextlib
 import enum
 import threading
 import weakref
-from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
 from seqsync._holds import Hold
+from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._sharded.call import RunningTurn, running
+from seqsync.torch._split.decision.reasons import Why
 
 
 class Phase(enum.Enum):
@@ -81,7 +83,15 @@ class OfferTerms(NamedTuple):
     is_in_trainer: bool
     is_common: bool  # the user or a trainer says that all ranks make it, and its backward pass
     is_checkpointed: bool  # it is the first run or the recomputation of a reentrant checkpoint
-    kind: object  # after a backward pass, calls of this kind count as training; None if never
+    on_backward: Callable[[], None] | None  # has later calls like it count as training
+
+
+class CalledModel(Protocol):
+    """Stands for the `WatchedModel` of a higher layer."""
+
+    def sessions(self) -> list[Session]: ...
+
+    def has_any_of(self, weights: Iterable[int]) -> bool: ...
 
 
 class _Thread(threading.local):
@@ -98,21 +108,18 @@ outside_pass.set()
 
 
 class CallState:
-    """Holds the phase and the threads of one call. See Note [Threads of a call].
+    """Holds the phase and the threads of one call. See Note [Threads of a call]."""
 
-    Args:
-        model: The `WatchedModel` that the script has called.
-    """
-
-    def __init__(self, model: Any) -> None:
+    def __init__(self, model: CalledModel | None) -> None:
         self.model = model
         self.script_thread = threading.get_ident()
-        self.obstacle: str | None = None  # the first reason why the running pass cannot be a turn
+        self.obstacle: Why | None = None  # the first reason why the running pass cannot be a turn
+        self.has_met_obstacle = False  # again, while it runs as the script's code
         self.is_obstacle_lasting = False  # it may show in any turn, so no later call tries turns
         self.runs_collectives = True  # of the model, in the running pass; or else they stop it
         self.offer: OfferTerms | None = None
         self.was_too_large = False  # it has run whole, and out of memory
-        self.why_no_saving: str | None = None  # in a turn, so that it prefers to run whole
+        self.is_measured = False  # by a forward pass, after which it has begun again
         self.has_result = False  # it has run whole, and only serves the turns of those that were
         # While the call can still begin again, this undoes what its turns have done to the job.
         self.rewind: Callable[[], None] | None = None
@@ -134,7 +141,7 @@ class CallState:
             )
         if phase is not Phase.AGREEING:  # the script's code may run next
             tree.forget()
-        if phase in BUSY:
+        if phase in BUSY and self.model:
             self.hold = self.hold or Hold(self.model.sessions)
             self.hold.acquire()
         elif self.hold and phase not in (Phase.HOLDING, Phase.NEW):  # NEW may replace a failed job
@@ -194,7 +201,7 @@ class CallState:
 
 
 @contextlib.contextmanager
-def new_call(model: object, phase: Phase = Phase.NEW) -> Iterator[CallState]:
+def new_call(model: CalledModel | None, phase: Phase = Phase.NEW) -> Iterator[CallState]:
     """Begins a call on this thread. It ends with the block, unless it awaits a backward pass."""
     call = CallState(model)
     if phase is not Phase.NEW:

@@ -90,6 +90,9 @@ class Prepared:
         if key not in step.attention_choices:
             layer = Layer(q.shape[1], v.shape[1], q.shape[2], v.shape[2], dtype, mask, cross)
             step.attention_choices[key] = _choose(step, layer, q.device, options, script)
+            if script and (problem := step.attention_choices[key].problem):
+                plain = problem._replace(layer=dataclasses.replace(layer, dtype=self._output_dtype))
+                step.jobs.has_unfused_attention |= script.kernel(plain) == names.PRODUCTS
         self._choice = choice = step.attention_choices[key]
         self._script_site: ScriptSite | None = None
         if choice.problem and choice.runs_script:
@@ -112,7 +115,7 @@ class Prepared:
         if options.dropout:
             # A checkpoint restores the random state, so its recomputation draws the same seed.
             options = dataclasses.replace(options, seed=streams.draw_seed())
-            step.dropout.other_masks += 1
+            step.dropout.note_other_masks("attention dropout")
         step.count_call(layer, q.device)
 
         if not self._script_site:

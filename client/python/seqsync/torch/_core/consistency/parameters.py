@@ -24,7 +24,6 @@ class Parameters:
         self._jobs = jobs
         self.has_adapter = False  # whether the module is a parallelized model that has been called
         self.per_rank = False  # whether the ranks pass their own samples
-        self.turns = 1  # the steps that have the same weights, of which the first compares for all
         self.upstream: list[nn.Parameter] = []  # outside the module, but averaged with it
         self._drift_in_group = Drift()
         self._drift_between_groups = Drift()
@@ -54,9 +53,11 @@ class Parameters:
                 self.upstream.append(parameter)
         owners.claim(unclaimed)
 
-    def compare(self, number: int, parameters: Mapping[str, Tensor], group: Group) -> None:
-        """Compares the ranks' parameters, if that is due at the step with `number`. Collective."""
-        if all((number + turn) % _CHECK_INTERVAL for turn in range(self.turns)):
+    def compare(
+        self, number: int, parameters: Mapping[str, Tensor], group: Group, steps: int = 1
+    ) -> None:
+        """Compares the ranks' parameters, if that is due in `steps` from `number`. Collective."""
+        if all((number + step) % _CHECK_INTERVAL for step in range(steps)):
             return
         is_own_group = group is self._jobs.group
         drift = self._drift_in_group if is_own_group else self._drift_between_groups

@@ -12,7 +12,7 @@ They read all of a weight if PyTorch shows a change: another tensor, version cou
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -74,8 +74,6 @@ class Weights:
 
     def __init__(self) -> None:
         self.shapes: dict[str, tuple[int, ...]] = {}
-        self.unused: set[int] = set()  # the ids of those that the running call cannot reach
-        self.are_compared = False  # by an earlier turn of the running call, and unchanged since
         self._stamps: dict[str, _Stamp] = {}  # of the frozen ones, when the ranks last agreed
         self._accepted: list[int] = []  # digests that have differed only by rounding
 
@@ -100,7 +98,12 @@ class Weights:
         self._accepted = []
 
     def compare(
-        self, group: Group, weights: Named, device: torch.device, others: Mapping[str, object]
+        self,
+        group: Group,
+        weights: Named,
+        device: torch.device,
+        others: Mapping[str, object],
+        unused: Container[int],
     ) -> set[str]:
         """Raises on all ranks of `group` unless they can compute a call on `device` together.
 
@@ -112,7 +115,7 @@ class Weights:
         weights = _under_first_names(weights)
         new = self.new(weights)
         frozen = {name: x for name, x in weights.items() if not (x.requires_grad or name in new)}
-        frozen = {name: x for name, x in frozen.items() if id(x) not in self.unused}
+        frozen = {name: x for name, x in frozen.items() if id(x) not in unused}
         parts = differences.parts_by_name(frozen)
         stamps = {name: _stamp(x, parts[name]) for name, x in frozen.items()}
         changed = {

@@ -41,19 +41,8 @@ class PlanHistory:
     def __init__(self) -> None:
         self.layers: dict[Hashable, int] = {}  # the calls of a step with one shape, by their kind
         self._lost: OrderedDict[Hashable, float] = OrderedDict()  # seconds, by shape
+        # A repeated pass must take the kernels of its first run, since others round differently.
         self.shared: Choices | None = None
-
-    @contextlib.contextmanager
-    def sharing(self, choices: Choices) -> Iterator[None]:
-        """Has the calls in the block keep their choices in `choices`, and reuse those in there.
-
-        A repeated pass must take the kernels of its first run, since others round differently.
-        """
-        self.shared = choices
-        try:
-            yield
-        finally:
-            self.shared = None
 
     def pays(self, shape: Hashable, saving: float) -> bool:
         """Returns whether to use a plan for `shape`, which saves so many seconds in this step.

@@ -171,14 +171,14 @@ class TurnAdapter(Adapter):
 
     def _warn_of_other_masks(self) -> None:
         will_run_whole = running.turn is not None and running.turn.needs_plain_masks
-        if self.context.runtime.dropout.has_other_masks and not will_run_whole:
+        dropout = self.context.runtime.dropout
+        if dropout.has_other_masks and not will_run_whole:
             warn(
-                f"{type(self.context.module).__name__} has attention dropout, or dropout in a "
-                "fused kernel or on over 2^24 elements, whose masks a split call draws in its own "
-                "way. The run is like one with another seed, also in later random numbers; to "
-                "compare its weights with those of an unsplit run, set that dropout to 0",
+                f"{type(self.context.module).__name__} has {dropout.cause}, whose masks a split "
+                "call draws in its own way. The run is like one with another seed, also in later "
+                "random numbers; to compare its weights with those of an unsplit run, set the "
+                "dropout to 0",
                 key="other masks",
-                scope=self,
             )
 
 

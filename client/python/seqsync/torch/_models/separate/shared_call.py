@@ -38,7 +38,7 @@ from seqsync.torch._models.separate.graph import Chain, Grads
 from seqsync.torch._models.separate.state import LentState
 from seqsync.torch._models.separate.subgroups import Subgroup, Subgroups
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
-from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.call import OUTPUT, running
 from seqsync.torch._sharded.logits.formula import Formula
 from seqsync.torch._sharded.tensor import full_tensor
 
@@ -172,7 +172,7 @@ class _WithWholeResults(Family):
         changes = self._state.changes()
         self._results = pack((result, changes), what)
         assert running.call
-        running.call.operator = "the output"
+        running.call.operator = OUTPUT
         in_state = set(map(id, pack(changes, what).tensors))  # later calls send those
         outputs: list[Tensor] = []
         for position, x in enumerate(self._results.tensors):

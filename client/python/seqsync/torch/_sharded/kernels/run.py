@@ -65,7 +65,8 @@ def run_local(kernel: KernelCall, split: KernelSplit, /, **changes: object) -> A
     # With one random stream, the parts of all ranks would get the same mask.
     has_dropout = bool(kernel.arguments.get("dropout_p"))
     device = kernel.first.tensor.device
-    with per_rank_stream(op.call, device) if has_dropout else contextlib.nullcontext():
+    cause = "dropout in a fused kernel"
+    with per_rank_stream(op.call, device, cause) if has_dropout else contextlib.nullcontext():
         return kernel.run(**arguments)
 
 

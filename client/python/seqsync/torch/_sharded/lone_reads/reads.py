@@ -32,7 +32,7 @@ from seqsync.errors import Error, warn
 from seqsync.torch._core.consistency.handshakes import Handshakes, Intent, Message
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
-from seqsync.torch._sharded.call import READ_REMEDY, agreed, running, source_line, trusted
+from seqsync.torch._sharded.call import OUTPUT, READ_REMEDY, agreed, running, source_line, trusted
 from seqsync.torch._sharded.lone_reads.shards import Name, Shard
 from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import Sharded, gathered_copy, is_split
@@ -174,7 +174,7 @@ class Reads(Handshakes):
             for name in sorted(on_all_ranks):
                 root = views.root_of(results[name])
                 root.family = results[name].family  # the base of detached views is in none
-                root.call.operator = "the output of split()"
+                root.call.operator = f"{OUTPUT} of split()"
                 views.make_whole(root)
         self.before_collective()  # frees the shards
 

@@ -44,8 +44,8 @@ _GATED_MLP = 1, 1, -1, 1, 1, -3  # the inner tensors that it creates and frees
 
 WHOLE = Cause(
     "whole inputs and code that runs on plain tensors",
-    "inputs and masks stay whole, so build a large mask only once for all layers; "
-    "for other code, run all layers inside one call of the model's forward method",
+    "inputs stay whole; if the model builds a large mask, do that only once for all layers, and "
+    "run all layers inside one call of its forward method",
 )
 
 

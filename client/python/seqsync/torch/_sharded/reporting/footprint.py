@@ -24,7 +24,10 @@ class Cause(NamedTuple):
 OUTPUTS = Cause(
     "outputs, which the script gets whole", "compute the loss inside the model's forward method"
 )
-_WHOLE_LOGITS = Cause("logits that the loss needs at once", "see docs/guide/long-sequences.md")
+_WHOLE_LOGITS = Cause(
+    "logits that the loss needs at once",
+    "pass them straight to cross_entropy, or to log_softmax and then gather",
+)
 
 
 class WholeTensor(NamedTuple):

@@ -22,13 +22,13 @@ DRAWN_MAX = 1 << 24  # elements of a dropout mask; of a larger one, each rank dr
 
 
 def per_rank_stream(
-    call: SplitCall, device: torch.device
+    call: SplitCall, device: torch.device, cause: str
 ) -> contextlib.AbstractContextManager[object]:
     """Returns a context in which each rank draws different random numbers.
 
     Its seed comes from the common generator, which advances by one number on every rank.
     """
-    call.runtime.dropout.other_masks += 1
+    call.runtime.dropout.note_other_masks(cause)
     return streams.seeded(device, streams.draw_seed(), call.group.rank)
 
 
@@ -49,7 +49,7 @@ def dropout(op: Op) -> object:
     if not p or not is_training:
         return x
     if not _is_drawn_whole(op.call, x):
-        with per_rank_stream(op.call, x.device):
+        with per_rank_stream(op.call, x.device, "dropout on a large tensor"):
             local = F.dropout(x.local, p, inplace=op.writes)
     elif x.device.type == "cuda" and not op.writes and p < 1:
         # Only here PyTorch takes its fused kernel, which draws other masks and scales in float32.

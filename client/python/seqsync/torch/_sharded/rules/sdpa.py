@@ -214,7 +214,9 @@ def _by_labels(
         return _run_local(op, options | {"is_causal": False}, queries, keys, values, is_seen)
 
     with (
-        per_rank_stream(op.call, q.device) if options.get("dropout_p") else contextlib.nullcontext()
+        per_rank_stream(op.call, q.device, "attention dropout")
+        if options.get("dropout_p")
+        else contextlib.nullcontext()
     ):
         return run_with_choice(op.call, run, tensors, labels, [query_labels], choice)
 

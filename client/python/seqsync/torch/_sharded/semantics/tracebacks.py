@@ -18,6 +18,7 @@ from types import TracebackType
 
 from torch.utils import checkpoint
 
+from seqsync._packages import is_of_seqsync
 from seqsync.torch._internals.compat import uncompiled
 
 # All functions that `torch.compiler.disable` returns share these code objects.
@@ -61,10 +62,5 @@ def _is_hidden(entry: TracebackType) -> bool:
     if callee is None:  # without it, a fault of seqsync would look like one of the model
         return False
     if entry.tb_frame.f_code in _DISABLE_WRAPPERS:  # the model may have such wrappers too
-        return _is_in_seqsync(callee)
-    return _is_in_seqsync(entry)
-
-
-def _is_in_seqsync(entry: TracebackType) -> bool:
-    module = str(entry.tb_frame.f_globals.get("__name__"))
-    return module.startswith("seqsync.")
+        return is_of_seqsync(callee.tb_frame)
+    return is_of_seqsync(entry.tb_frame)

@@ -58,6 +58,7 @@ class Reducer:
     is_due = False  # a call outside `no_sync` has not been averaged yet
     has_joined_ranks = False  # under DDP's `Join`, some have run out of batches
     splits_layers = True  # they may take turns inside a call that cannot
+    kept_share = 1.0  # of the gradients of a turn, which stays on this rank during the next
 
     def why_never(self) -> str | None:
         """Returns the reason if the ranks must not even meet for a call of the model."""
@@ -329,6 +330,7 @@ class DeepSpeedReducer(Reducer):
             _release_before_clearing(engine.optimizer)
         else:
             zero_partition.install(engine.optimizer)
+            self.kept_share = 1 / engine.dp_world_size
 
     def check_ranks(self, world_size: int) -> None:
         engine: Any = self._engine()
@@ -398,6 +400,7 @@ class ColossalReducer(Reducer):
 
     def __init__(self, optimizer: Any) -> None:
         self._optimizer = weakref.ref(optimizer)
+        self.kept_share = 1 / torch.distributed.get_world_size()
         _release_before_clearing(optimizer)
 
     def backward(self, loss: Tensor, is_last: bool) -> None:

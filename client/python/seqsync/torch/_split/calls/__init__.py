@@ -1,4 +1,4 @@
-"""Decides which calls of a model take turns.
+"""Finds the facts of each call for decision/, and runs the call on the route that follows.
 
 A call passes through these files in order:
 
@@ -6,14 +6,15 @@ A call passes through these files in order:
     watching.py     wraps a model once, so that its calls reach the next file
     entry.py        tells an outermost call from those inside it
     routes.py       runs it in turns, whole, or as the script's code
-    rule.py         says whether it waits for the other ranks, or is offered to them
-    parts.py        lists the modules inside it that may take them instead
-    fitting.py      says whether it is short enough to run whole
-    large_arguments.py  says whether a turn would copy more than it saves
+    rule.py         finds what says whether it waits for the other ranks, or is offered to them
+    parts.py        lists the modules inside it that may take turns instead
+    facts.py        predicts its memory, and finds how much is free
+    large_arguments.py  estimates whether a turn would copy more than it saves
     beginning.py    has the ranks agree on the call, and on the order of its turns
 
 autoencoders.py takes the place of entry.py for `encode` and `decode` of a video VAE.
 script_backward.py then finds out what the script's backward pass wants of each call.
+advice.py logs what `auto` has found.
 
 The others adapt PyTorch to a watched model:
 

@@ -34,6 +34,7 @@ from seqsync.torch._split.model.watched import MARK, WatchedModel
 from seqsync.torch._split.short.clips import Clip, MeasuredClips
 
 PARTS = "encoder", "decoder"  # the modules that `encode` and `decode` run
+_MOST_COMPRESSION = 32  # of the height and the width, for a VAE that does not name its own
 
 _measured: weakref.WeakKeyDictionary[nn.Module, MeasuredClips] = weakref.WeakKeyDictionary()
 
@@ -67,6 +68,7 @@ def offer(vae: nn.Module, part: nn.Module, method: Method, args: Args, kwargs: K
     module = model.module if vars(model.module) is vars(vae) else vae  # see twins.py
     reference = weakref.ref(vae)  # which a kept turn must not keep alive
     clips = _measured.setdefault(part, MeasuredClips())
+    is_decoder = part is vae.decoder
 
     def run(is_grad_enabled: bool, positional: int, **inputs: Any) -> object:
         args, kwargs = as_arguments(inputs, positional)
@@ -82,9 +84,10 @@ def offer(vae: nn.Module, part: nn.Module, method: Method, args: Args, kwargs: K
 
     def run_turn(**inputs: Any) -> object:
         assert model.adapter
-        clip = _describe(module, inputs)
+        clip = _describe(module, is_decoder, inputs)
         is_split = not model.adapter.suspended  # or it runs whole, beside the turns of others
-        with patched(model.adapter.record, "must_measure", clip not in clips):
+        options = model.runtime.turn._replace(must_measure=clip not in clips)
+        with patched(model.runtime, "turn", options):
             result = wrap.run(adapter.enter, module, run_without_graph, **inputs)
         call = model.adapter.latest
         if is_split and isinstance(call, RecordedCall) and call.footprint:
@@ -97,11 +100,13 @@ def offer(vae: nn.Module, part: nn.Module, method: Method, args: Args, kwargs: K
 
     inputs = _named(args, kwargs)
     inputs.update(is_grad_enabled=torch.is_grad_enabled(), positional=len(args))
-    nbytes = clips.predict(_describe(module, inputs))
+    clip = _describe(module, is_decoder, inputs)
+    nbytes = clips.predict(clip)
     copied = sum(x.nbytes for x in tensors_of(inputs).values())
     if nbytes / model.run.size() + copied > nbytes:  # With small tiles, a turn needs more.
         nbytes = 0
-    call = rule.VaeCall(part, nbytes, torch.is_grad_enabled())
+    device = tree.device_of(vae, ())
+    call = rule.VaeCall(part, nbytes, bool(clip.pixel_bytes), device, torch.is_grad_enabled())
     with torch.no_grad(), patched(rule.thread, "vae_call", call):
         return wrap.run(enter, module, run, **inputs)
 
@@ -127,7 +132,7 @@ def _clip_in(inputs: Inputs) -> Tensor | None:
     return next((x for x in tensors if x.ndim == 5 and x.numel()), None)
 
 
-def _describe(vae: nn.Module, inputs: Inputs) -> Clip:
+def _describe(vae: nn.Module, is_decoder: bool, inputs: Inputs) -> Clip:
     x = _clip_in(inputs)
     assert x is not None
     samples, _, frames, height, width = x.shape
@@ -135,4 +140,6 @@ def _describe(vae: nn.Module, inputs: Inputs) -> Clip:
     numbers = ((name, value) for name, value in vars(vae).items() if isinstance(value, int))
     settings = frozenset((name, value) for name, value in numbers if not name.startswith("_"))
     kind = settings, x.dtype, torch.is_autocast_enabled(x.device.type)
-    return Clip(kind, (samples, frames, height * width))
+    ratio = getattr(vae, "spatial_compression_ratio", _MOST_COMPRESSION) if is_decoder else 1
+    pixel_bytes = samples * height * width * ratio**2 * x.itemsize if frames == 1 else 0
+    return Clip(kind, (samples, frames, height * width), pixel_bytes)

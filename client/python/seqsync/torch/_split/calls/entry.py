@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from seqsync._patching import patched
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models import adapter, wrap
 from seqsync.torch._models.batch_loop import wrappers
@@ -24,12 +25,12 @@ from seqsync.torch._split import phases
 from seqsync.torch._split.backward import reducers
 from seqsync.torch._split.calls import rule
 from seqsync.torch._split.calls.routes import route
+from seqsync.torch._split.decision.reasons import Reason, Why
 from seqsync.torch._split.model.watched import MARK, WatchedModel
 from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.waiting import holding
-from seqsync.torch._split.waiting.obstacles import CHECKPOINTED
 
 
 def calling_together(
@@ -50,7 +51,7 @@ def calling_together(
         with phases.new_call(model, Phase.AGREEING):
             tree.share()
             model.begin_call()
-    return rule.inside(rule.TrainerStep(model, reads_only_loss))
+    return patched(rule.thread, "step", rule.TrainerStep(model, reads_only_loss))
 
 
 def generate_in_turns(
@@ -69,7 +70,7 @@ def generate_in_turns(
     if _is_decided(module):
         return whole(*args, **kwargs)
     step = rule.thread.step and rule.thread.step._replace(generates=True)
-    with torch.no_grad(), rule.inside(step):
+    with torch.no_grad(), patched(rule.thread, "step", step):
         return wrap.run(enter, module, whole, *args, **kwargs)
 
 
@@ -190,6 +191,6 @@ def _is_split_recomputation(module: nn.Module) -> bool:
         return True
     model.warn_of_whole(
         f"{type(module).__name__} runs unsplit, since the backward pass calls it. Either a "
-        f"loss caches its gradients, or {CHECKPOINTED}"
+        f"loss caches its gradients, or {Why(Reason.CHECKPOINTED)}"
     )
     return False

@@ -100,7 +100,7 @@ def _is_candidate(module: nn.Module) -> bool:
 
 @compat.outside_graphs
 def _watch_if_long(module: nn.Module, args: Args, kwargs: Kwargs) -> bool:
-    if not rule.is_worth_offering(None, module, by_name(module.forward, args, kwargs)):
+    if rule.why_not_long(None, module, by_name(module.forward, args, kwargs)):
         return False
     if not watching.is_new(module) or _is_split_by_script(module):
         return False

@@ -19,14 +19,14 @@ from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.cost import TOKEN_ELEMENTS
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.short import room
-from seqsync.torch._split.short.demand import LOGIT_BYTES, layers_of
-from seqsync.torch._split.short.limits import (
+from seqsync.torch._split.short.demand import (
     FEATURE_BYTES,
+    LOGIT_BYTES,
     SCORE_BYTES,
-    Limits,
-    attention_kernels,
-    count_trained,
+    Demand,
+    layers_of,
 )
+from seqsync.torch._split.short.limits import attention_kernels, count_trained
 
 _LEAST_BYTES = 32 << 20
 _CACHE_COPIES = 3  # for the turn, for a replay, and for the model's writes on their way back
@@ -34,33 +34,31 @@ _HEAD_SIZE = 128  # if a cache has no axis of heads
 _NEAR = 1.5  # times the inputs of the measured turn, up to which its saving is scaled
 
 
-def why_whole(model: WatchedModel, module: nn.Module, inputs: Inputs) -> str | None:
-    """Returns None unless a turn is expected to raise the peak."""
+def outweigh(model: WatchedModel, module: nn.Module, inputs: Inputs, demand: Demand | None) -> bool:
+    """Returns whether the arguments are expected to raise the peak of a turn like `demand`'s."""
     tensors = tensors_of(inputs)
     nbytes = _bytes_of(tensors.values())
-    if nbytes < _LEAST_BYTES or model.run.threshold() == 0:
-        return None
     limits = model.short_calls.limits(module, True)
-    if limits.exceeds_estimate:
-        return None
+    if nbytes < _LEAST_BYTES or limits.exceeds_estimate:
+        return False
     is_unfrozen = count_trained(model.module) > limits.trained_weights  # and so it saves more now
-    saving = math.inf if is_unfrozen else _measured_saving(limits, tensors)
-    if nbytes < saving and not _has_large_cache(model, module, inputs, saving):
-        return None
+    saving = _measured_saving(demand, tensors) if demand and not is_unfrozen else math.inf
+    return nbytes >= saving or _has_large_cache(model, module, inputs, saving)
+
+
+def largest(inputs: Inputs) -> str:
+    """Names the largest argument and its size."""
     size, name = max((_bytes_of(tensors_of([x]).values()), name) for name, x in inputs.items())
-    return (
-        "splitting it is expected to copy more memory than it saves: "
-        f"its argument {name} has {format_size(size)}. SEQSYNC_SPLIT_ABOVE=0 splits it anyway"
-    )
+    return f"{name} has {format_size(size)}"
 
 
-def _measured_saving(limits: Limits, tensors: dict[str, Tensor]) -> float:
-    """Returns the most bytes that a turn may save, or infinity if none like it was measured."""
-    demand = limits.demand
+def _measured_saving(demand: Demand, tensors: dict[str, Tensor]) -> float:
+    """Returns the most bytes that a turn may save, or infinity if `demand` is not like it."""
     sizes = {name: x.numel() for name, x in tensors.items() if x.numel()}
-    if demand is None or demand.footprint.is_partial or sizes.keys() - demand.sizes.keys():
+    measured = demand.shape.sizes
+    if demand.footprint.is_partial or sizes.keys() - measured.keys():
         return math.inf
-    growth = max(size / demand.sizes[name].elements for name, size in sizes.items())
+    growth = max(size / measured[name].elements for name, size in sizes.items())
     if growth > _NEAR:
         return math.inf
     return max(growth, 1) ** 2 * demand.footprint.peak().in_one_process

@@ -3,15 +3,16 @@
 If a call cannot take turns, as when it gathers its loss over the ranks, it runs as the script's
 code. The calls of its backbones or of its layers then take them.
 
-See Note [Which calls take turns] in rule.py.
+decision/ chooses the route. See Note [Which calls take turns] in its joining.py.
 """
 
 from __future__ import annotations
 
 import contextlib
-import threading
+import functools
+import logging
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import nn
@@ -33,35 +34,25 @@ from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import fitting, large_arguments, parts, rule
-from seqsync.torch._split.calls.beginning import begin
+from seqsync.torch._split.calls import facts, large_arguments, parts, rule
+from seqsync.torch._split.calls.beginning import Whole, begin
+from seqsync.torch._split.decision import joining
+from seqsync.torch._split.decision.fitting import Fit
+from seqsync.torch._split.decision.reasons import CallRoute, Reason, Why
 from seqsync.torch._split.memory import note
 from seqsync.torch._split.model import failures
 from seqsync.torch._split.model.watched import MARK, WatchedModel
 from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import CallState, OfferTerms, Phase
 from seqsync.torch._split.short import head, tokens
-from seqsync.torch._split.short.limits import Fit
 from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.state.large.lending import LargeCache
 from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.state.saved import SavedState
-from seqsync.torch._split.turns.relay import CallInTurns, NeedsAllBatches
-from seqsync.torch._split.waiting import holding, obstacles, offers, signals
+from seqsync.torch._split.turns.relay import NeedsAllBatches
+from seqsync.torch._split.waiting import holding, offers, signals
 from seqsync.torch._split.waiting.lockstep import Lockstep
 from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
-
-_NEEDS_VARIABLE = (
-    "by default only training calls are split if the weights or gradients are sharded; if this "
-    "call needs too much memory and all ranks make it, set SEQSYNC_SPLIT_CALLS=all"
-)
-_OTHER_WEIGHTS = "the ranks have different weights in it"
-_NOT_OFFERED = (
-    "it is no training call, and either SEQSYNC_SPLIT_CALLS is training or this is not the main "
-    "thread"
-)
-_NOT_WORTH_OFFERING = "it has short samples or a KV cache, or is a part of a frozen model"
-_OWN_PARALLELISM = "if the model has its own sequence parallelism, turn that off"
 
 
 def route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wrapping:
@@ -76,7 +67,7 @@ def route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wrap
             state.move_to(Phase.WHOLE)
             return (yield args, kwargs)
         model.run.find_models()
-        return (yield from _Route(state, called, method, args, kwargs).run())
+        return (yield from _Route(state, model, called, method, args, kwargs).run())
 
 
 def _may_take_turns(model: WatchedModel) -> bool:
@@ -102,13 +93,19 @@ def _enter_layer_in_graph(_: nn.Module, method: Method, args: Args, kwargs: Kwar
 
 
 class _Route:
-    """Chooses the route of one call. Its methods yield to run the call as in the plain run."""
+    """Runs one call on its route. Its methods yield to run the call as in the plain run."""
 
     def __init__(
-        self, state: CallState, called: nn.Module, method: Method, args: Args, kwargs: Kwargs
+        self,
+        state: CallState,
+        model: WatchedModel,
+        called: nn.Module,
+        method: Method,
+        args: Args,
+        kwargs: Kwargs,
     ) -> None:
         self._state = state
-        self._model: WatchedModel = state.model
+        self._model = model
         self._module = wrappers.unwrap(called)
         self._is_of_wrapper = called is not self._module
         self._method = method
@@ -130,62 +127,51 @@ class _Route:
             raise
 
     def _choose(self) -> Wrapping:
-        if compat.in_transform() or compat.in_forward_ad():
-            self._warn("it is inside a forward-mode derivative or a transform of torch.func")
-            return (yield from self._run_whole())
-        if reason := self._model.reducer.why_not_here() or self._model.reducer.why_never():
-            self._note_whole(reason)
-            if self._has_gradients:
-                self._warn(reason)
-            elif rule.can_offer(self._model.run):
-                self._warn_if_long(reason)
-            return (yield from self._run_whole())
-        if not self._has_gradients or self._is_layer or self._model.is_found:
-            return (yield from self._run_offered(None))
-        if compat.in_backward():
-            return (yield from self._run_offered(None))
-        outer = phases.of_thread(Phase.IN_DDP, Phase.AS_SCRIPT)
-        is_wrapped = self._is_of_wrapper or (outer is not None and outer.model is self._model)
-        doubt = rule.doubt(self._model, self._module, is_wrapped, self._inputs)
-        # A background thread may make such calls too, to evaluate while the main one trains.
-        kind = self._module, doubt, threading.current_thread() is threading.main_thread()
-        if doubt and self._step:
-            return (yield from self._run_offered(None))
-        if doubt and kind not in self._model.trained_anyway:
-            return (yield from self._run_doubtful(kind, doubt))
-        self._model.may_train_in_eval_mode &= bool(doubt)
-        if obstacle := self._obstacle_around():
-            return (yield from self._run_as_script(obstacle))
-        return (yield from self._run_together())
+        model, module = self._model, self._module
+        refusal = model.reducer.why_not_here() or model.reducer.why_never()
+        place = rule.place_of_call(module)
+        callee = joining.Callee(
+            is_found=model.is_found,
+            is_layer=self._is_layer,
+            is_root=module is model.module,
+            is_refused=bool(refusal),
+        )
+        training = joining.TrainingFacts() if self._has_gradients else None
+        if training and not (callee.is_found or callee.is_layer):  # These facts take time.
+            training = rule.training_facts(model, module, self._is_of_wrapper, self._inputs)
+        reason = joining.route_of_call(place, callee, training)
+        if reason in joining.DOUBTS and not self._step:
+            return (yield from self._run_doubtful(place, callee, reason))
+        if reason.route is CallRoute.OFFER:
+            return (yield from self._run_offered(place, callee))
+        if reason.route is CallRoute.MEET:
+            model.may_train_in_eval_mode &= reason is Reason.HAS_TRAINED
+            return (yield from self._run_together())
+        return (yield from self._run_alone(Why(reason, refusal or "")))
 
-    def _obstacle_around(self) -> ObstacleError | None:
-        """Returns an obstacle that lies in the way in which the script makes the call."""
-        if obstacles.is_redirected(self._module):
-            reason = "its step calls no module with a stack of layers"
-            return ObstacleError(reason, Inside.BACKBONES)
-        is_reentrant = self._state.offer is not None and self._state.offer.is_checkpointed
-        if not is_reentrant and compat.in_checkpoint():
-            return ObstacleError(obstacles.CHECKPOINTED, Inside.NOTHING)
-        return None
-
-    def _run_doubtful(self, kind: object, doubt: str) -> Wrapping:
-        """Offers a call that may not train. Later ones of its `kind` wait, if it turns out to."""
+    def _run_doubtful(
+        self, place: joining.Place, callee: joining.Callee, doubt: Reason
+    ) -> Wrapping:
+        """Offers a call that may not train. Later ones like it wait, if it turns out to."""
         model = self._model
         count = model.planned_calls
+        trained = rule.trained_anyway(model, self._module)
         # A script may turn dropout off in this way. Without sharding, any offer gets its turns.
-        if doubt == rule.IN_EVAL_MODE and model.communicates:
+        if doubt is Reason.EVAL_MODE and model.communicates:
             has_experts = bool(experts.layers_of(model.module))  # whose collectives have no vote
             self._trains_in_eval_mode = model.may_train_in_eval_mode and not has_experts
-        result = yield from self._run_offered(kind)
-        if self._state.phase in phases.AWAITING_BACKWARD:  # its own backward pass notes the kind
+        result = yield from self._run_offered(place, callee, functools.partial(trained.add, doubt))
+        if self._state.phase in phases.AWAITING_BACKWARD:  # its own backward pass notes that
             return result
         was_planned = model.planned_calls > count
 
         def notice(_: object) -> None:
-            if kind not in model.trained_anyway and not was_planned:
+            if doubt not in trained and not was_planned:
                 name = type(model.module).__name__
-                model.warn_of_whole(f"{name} ran unsplit, since {doubt}; later calls are split")
-            model.trained_anyway.add(kind)
+                model.warn_of_whole(
+                    f"{name} ran unsplit, since {Why(doubt)}; later calls are split"
+                )
+            trained.add(doubt)
 
         with compat.without_subclasses():
             for x in tensors_of([result]).values():
@@ -195,48 +181,49 @@ class _Route:
 
     # Offered calls
 
-    def _run_offered(self, kind: object) -> Wrapping:
-        """Runs a call that other ranks may not make. See `OfferTerms` for its `kind`."""
+    def _run_offered(
+        self,
+        place: joining.Place,
+        callee: joining.Callee,
+        on_backward: Callable[[], None] | None = None,
+    ) -> Wrapping:
+        """Runs a call that other ranks may not make."""
         model = self._model
-        if not rule.can_offer(model.run):
-            self._note_whole(_NOT_OFFERED)
-            return (yield from self._run_whole())
-        is_step = obstacles.is_redirected(self._module)
-        if not (is_step or self._is_worth_offering()):
-            self._note_whole(_NOT_WORTH_OFFERING)
-            if self._inputs.get("use_cache") and not self._step:
-                self._warn_if_long("it asks for a KV cache with use_cache=True")
-            return (yield from self._run_whole())
-        can_restart = model.failures.can_restart()
-        is_root = self._module is model.module
-        is_reentrant = compat.in_backward() or compat.in_custom_function(None)
-        is_checkpointed = is_reentrant and is_root and can_restart
-        is_trainers_own = self._step is not None and not self._is_layer
-        is_common = model.run.calls() == "all" or (is_trainers_own and not model.is_found)
-        is_common |= self._trains_in_eval_mode
-        self._state.offer = OfferTerms(self._step is not None, is_common, is_checkpointed, kind)
-        if obstacle := self._obstacle_around():
-            return (yield from self._run_as_script(obstacle))
-        reason = model.meetings.why_no_offers
-        if not (can_restart or is_trainers_own or is_common):
-            reason = _NEEDS_VARIABLE
-        if is_reentrant and not is_checkpointed:
-            reason = obstacles.CHECKPOINTED
-        if reason:
-            self._warn_if_long(reason)
-            return (yield from self._run_whole())
-        return (yield from self._offer())
+        why_impossible = rule.why_no_offer(model.run)
+        offer = joining.Offer(
+            why_impossible=why_impossible,
+            why_not_long=None if why_impossible or place.is_trainer_step else self._why_not_long(),
+            can_restart=model.failures.can_restart(),
+            splits_all_calls=model.run.calls() == "all",
+            may_train_sharded=self._trains_in_eval_mode,
+            has_no_job=bool(model.meetings.why_no_offers),
+        )
+        reason = joining.route_of_offer(place, callee, offer)
+        if reason.route is not CallRoute.WHOLE:
+            is_common = joining.is_common(place, callee, offer)
+            is_checkpointed = joining.can_be_recomputed(place, callee, offer)
+            self._state.offer = OfferTerms(
+                place.in_trainer, is_common, is_checkpointed, on_backward
+            )
+        if reason.route is CallRoute.OFFER:
+            return (yield from self._offer())
+        why = Why(reason, model.meetings.why_no_offers or "")
+        # A checkpoint shows that a call with gradients trains.
+        return (yield from self._run_alone(why, is_offered=not place.in_checkpoint))
 
-    def _is_worth_offering(self) -> bool:
+    def _why_not_long(self) -> Reason | None:
         inputs = self._inputs
-        if self._trains_in_eval_mode:  # large_arguments.py weighs the cache of a training call
-            return has_long_input({k: x for k, x in inputs.items() if not rule.is_cache(k, x)})
-        return rule.is_worth_offering(self._model, self._module, inputs)
+        if not self._trains_in_eval_mode:
+            return rule.why_not_long(self._model, self._module, inputs)
+        # large_arguments.py weighs the cache of a training call.
+        others = {name: x for name, x in inputs.items() if not rule.is_cache(name, x)}
+        return None if has_long_input(others) else Reason.SHORT_SAMPLES
 
     def _offer(self) -> Wrapping:
         model = self._model
         holding.release("another call")
-        needs_turns = self._step is not None or self._has_gradients or not self._surely_fits()
+        fit = None if self._step or self._has_gradients else self._fit()
+        needs_turns = not (fit and fit.is_whole) or fit.may_fail or fit.defers_logits
         line = source_line()
         # No rank can gather weights alone, so calls at different lines are then the same call.
         place = "" if self._step or model.gathers else line
@@ -248,11 +235,10 @@ class _Route:
             result = model.meetings.offer(self._offered, needs_turns, seconds, line, place)
         if result.needs_turns:
             return (yield from self._run_accepted())
-        self._whole = note.short_call(self._name, model)
         if result.why_alone:
-            reason = f"other ranks do not make the call at {line}: {result.why_alone}"
-            self._warn_if_long(reason)
-            self._whole = note.whole_call(self._name, reason, "Make this call on all ranks.")
+            self._explain(Why(Reason.ALONE, f"{line}: {result.why_alone}"), is_offered=True)
+        elif fit:
+            self._explain(Why(fit.reason))
         if result.may_be_late and model.failures.can_restart():
             if needs_turns or tokens.are_many(self._inputs):
                 return (yield from self._run_whole_if_it_fits(place=place))
@@ -269,14 +255,9 @@ class _Route:
         is_first = not self._model.run.has_started
         return self._module.training and (is_first or self._model.adapter is not None)
 
-    def _surely_fits(self) -> bool:
-        fit = self._fit()
-        return fit.fits_whole and not (fit.may_fail or fit.defers_logits)
-
     def _fit(self) -> Fit:
-        sizes = tokens.sizes_of(self._inputs, 0)
-        samples = tokens.samples_in(self._inputs)
-        return fitting.fit(self._model, self._module, sizes, samples, False)
+        shape = tokens.Shape.of(self._inputs, 0)
+        return facts.assess(self._model, self._module, self._inputs, shape).fit
 
     def _run_whole_if_it_fits(self, heads: Sequence[nn.Linear] = (), place: str = "") -> Wrapping:
         """Runs the call whole. If memory runs out, it is offered again to the other ranks."""
@@ -314,7 +295,7 @@ class _Route:
         if self._model.meetings.offer(self._offered, False, offers.LONG_WAIT_SECONDS).needs_turns:
             self._state.has_result = True
             self._state.move_to(Phase.NEW)
-            with contextlib.suppress(ObstacleError, failures.OtherBatchFailed):
+            with contextlib.suppress(ObstacleError, failures.BeginAgain):
                 self._take_turns()
 
     def _run_accepted(self) -> Wrapping:
@@ -323,7 +304,8 @@ class _Route:
         if model.is_found and not (model.adapter or model.gathers or self._step):
             if not offers.are_equal(_digest_of_weights(model.module)):
                 trains = self._has_gradients and is_trainable(model.module)
-                self._warn_if_long(obstacles.NEVER_AVERAGED if trains else _OTHER_WEIGHTS)
+                reason = Reason.NEVER_AVERAGED if trains else Reason.OTHER_WEIGHTS
+                self._explain(Why(reason), is_offered=True)
                 return (yield from self._run_whole())
         return (yield from self._run_together())
 
@@ -346,42 +328,44 @@ class _Route:
     def _run_as_agreed(self) -> Wrapping:
         model = self._model
         self._whole = None
-        warned = model.whole_calls
         lockstep = Lockstep() if self._trains_in_eval_mode else None
+        # The call goes on outside the handlers, whose errors keep the failed attempt alive.
         try:
             with patched(model.failures, "lockstep", lockstep):
-                plan, results = self._take_turns()
+                outcome = self._take_turns()
         except ObstacleError as found:
-            obstacle = ObstacleError(str(found), found.inside)  # without the frames of the turn
-        except failures.OtherBatchFailed as found:
-            return (yield from self._begin_again(found))
+            following = self._run_as_script(found.copy())
+        except failures.BeginAgain as found:
+            following = self._begin_again(*found.args)
         else:
-            if plan is None:
-                is_alone = model.whole_calls > warned
-                self._note_whole(
-                    "other ranks do not make it" if is_alone else "it has no long input"
-                )
-                return (yield from self._run_whole())
-            model.count_call(self._module, plan)
-            if results:
-                return results.pop()
-            self._whole = note.short_call(self._name, model)
-            if reason := self._state.why_no_saving:
-                return (yield from self._run_with_large_arguments(reason, plan))
-            if plan.may_fail:
-                result = yield from self._run_whole_if_it_fits(plan.heads)
-                self._serve_failed_calls()
-                return result
-            with head.deferring(plan.heads):
-                result = yield from self._run_whole()
-            model.short_calls.awaiting.add(result)
-            return result
-        return (yield from self._run_as_script(obstacle))
+            if not isinstance(outcome, Whole):
+                return outcome.pop()
+            following = self._run_whole_on_all(*outcome)
+        return (yield from following)
 
-    def _run_with_large_arguments(self, reason: str, plan: TurnPlan) -> Wrapping:
+    def _run_whole_on_all(self, why: Why, plan: TurnPlan | None) -> Wrapping:
+        model = self._model
+        self._explain(why)
+        if plan is None:
+            return (yield from self._run_whole())
+        model.count_call(self._module, plan)
+        model.short_calls.reasons.add(why.reason)
+        if why.reason is Reason.NO_SAVING:
+            model.run.report(f"runs batches of {self._name} whole, since {why}", logging.INFO)
+        if why.reason is Reason.LARGE_ARGUMENTS:
+            return (yield from self._run_with_large_arguments(why, plan))
+        if plan.may_fail:
+            result = yield from self._run_whole_if_it_fits(plan.heads)
+            self._serve_failed_calls()
+            return result
+        with head.deferring(plan.heads):
+            result = yield from self._run_whole()
+        model.short_calls.awaiting.add(result)
+        return result
+
+    def _run_with_large_arguments(self, why: Why, plan: TurnPlan) -> Wrapping:
         """Runs a training call whole, and lets the allocator check that a turn would not pay."""
         model = self._model
-        self._note_whole(reason)
         device = streams.device_of(model.runtime.device)
         before = allocator_bytes(device, "allocated")
         earlier_peak = allocator_bytes(device, "allocated", "peak")
@@ -394,47 +378,61 @@ class _Route:
         limits = model.short_calls.limits(self._module, True)
         limits.exceeds_estimate = large_arguments.would_gain(needed, self._inputs, model.run.size())
         if not limits.exceeds_estimate:
-            model.say_once(f"a call of {self._name} runs unsplit, since {reason}")
+            model.say_once(f"a call of {self._name} runs unsplit, since {why}")
         return result
 
-    def _take_turns(self) -> tuple[TurnPlan | None, list[object]]:
-        """Returns the plan, and the call's result unless all calls are to run whole."""
+    def _take_turns(self) -> Whole | list[object]:
+        """Returns a list with the call's result, unless all calls are to run whole."""
         state = self._state
         model = self._model
         try:
             call = begin(state, model, self._module, self._method, *self._arguments, self._step)
-            if not isinstance(call, CallInTurns):
-                return call, []
+            if isinstance(call, Whole):
+                return call
             call.is_of_wrapper = self._is_of_wrapper
-            return call.plan, [call.run()]
+            result = call.run()
         except NeedsAllBatches as found:
-            obstacle = ObstacleError(str(found))
-        except (ObstacleError, failures.OtherBatchFailed):
+            obstacle = ObstacleError(*found.args[0])
+        except (ObstacleError, failures.BeginAgain):
             raise
         except Exception as error:
-            cause = failures.restart(state, error)
+            cause = model.failures.restart(state, error)
             if cause is None:
                 raise
             obstacle = cause
+        else:
+            if not state.has_result:  # or else it has been counted as a whole call
+                model.count_call(self._module, call.plan)
+            if not self._has_gradients:
+                model.short_calls.limits(self._module, False).caches.update(caches.unasked(result))
+            return [result]
         if self._trains_in_eval_mode:  # The obstacle may be in code that only validation runs.
             model.may_train_in_eval_mode = False
-            raise ObstacleError(str(obstacle), Inside.NOTHING)
+            raise ObstacleError(*obstacle.why, Inside.NOTHING)
         is_lasting = state.is_obstacle_lasting or not model.failures.can_restart()
         model.failures.obstacles.add(self._module, obstacle, is_lasting)
-        raise ObstacleError(str(obstacle), obstacle.inside)
+        raise obstacle.copy()
 
-    def _begin_again(self, failure: failures.OtherBatchFailed) -> Wrapping:
+    def _begin_again(self, *failure: object) -> Wrapping:
+        """`failure` has the arguments of another batch's error, if there was one."""
         if self._state.offer and self._model.failures.can_restart():
             return (yield from self._offer())
         try:
             return (yield from self._run_as_agreed())
         except Error as error:
-            if error.code != "WORKER_LOST":
+            if error.code != "WORKER_LOST" or not failure:
                 raise
             # The other rank has dropped its model, to begin again with smaller batches.
-            raise torch.cuda.OutOfMemoryError(*failure.args) from error
+            raise torch.cuda.OutOfMemoryError(*failure) from error
 
     # Calls without turns
+
+    def _run_alone(self, why: Why, is_offered: bool = False) -> Wrapping:
+        """Runs a call for which this rank meets no other."""
+        if why.reason is Reason.TRAINER_STEP:
+            return (yield from self._run_as_script(ObstacleError(*why, Inside.BACKBONES)))
+        self._explain(why, is_offered)
+        return (yield from self._run_whole())
 
     def _run_whole(self) -> Wrapping:
         self._state.move_to(Phase.WHOLE)
@@ -448,12 +446,9 @@ class _Route:
     def _run_as_script(self, obstacle: ObstacleError) -> Wrapping:
         """Runs a call that cannot take turns, and lets the modules inside it try."""
         model = self._model
-        self._state.obstacle = None
-        reason = str(obstacle)
-        if reason.startswith("the collective"):
-            reason = f"{reason}; {_OWN_PARALLELISM}"
-        if self._watch_inside(obstacle.inside, reason):
-            self._whole = note.whole_call(f"{self._name} as a whole", reason)
+        self._state.has_met_obstacle = False
+        if self._watch_inside(obstacle):
+            self._whole = note.whole_call(f"{self._name} as a whole", obstacle.why, model)
             explained = model.planned_calls + model.whole_calls
             self._state.move_to(Phase.AS_SCRIPT)
             try:
@@ -461,21 +456,20 @@ class _Route:
             finally:
                 is_explained = model.planned_calls + model.whole_calls > explained
                 if not (is_explained or self._state.offer):
-                    self._warn(reason)
+                    self._explain(obstacle.why)
         else:
-            warn = self._warn if self._has_gradients else self._warn_if_long
-            warn(reason)
+            self._explain(obstacle.why)
             try:
                 result = yield from self._run_whole()
             except Exception:
                 model.failures.obstacles.forget_failure(self._module)
                 raise
-        model.failures.obstacles.note_call(self._module, self._state.obstacle is not None)
+        model.failures.obstacles.note_call(self._module, self._state.has_met_obstacle)
         return result
 
-    def _watch_inside(self, inside: Inside, reason: str) -> bool:
+    def _watch_inside(self, obstacle: ObstacleError) -> bool:
         """Watches the modules that may take turns in this call, and returns whether it has any."""
-        model = self._model
+        model, inside = self._model, obstacle.inside
         # A turn inside a module that gathers its weights would have to gather them again.
         if inside is Inside.NOTHING or compat.is_fsdp(self._module):
             return False
@@ -489,7 +483,7 @@ class _Route:
         if can_split and (with_parts or not self._is_layer):
             layers = list(parts.layers(self._module, with_others=with_parts))
         if layers and not self._is_layer:
-            model.run.report(f"gives each layer of {self._name} its own turns, since {reason}")
+            model.run.report(f"gives each layer of {self._name} its own turns, since {obstacle}")
         for layer in layers:
             if not vars(layer).get(MARK):
                 model.layers.add(layer)
@@ -497,23 +491,21 @@ class _Route:
                 wrap.wrap(layer, _enter_layer, compat.CALL_METHOD)
         return any(vars(x).get(MARK) for x in self._module.modules() if x is not self._module)
 
-    def _note_whole(self, reason: str) -> None:
-        """Keeps the `reason`, in case that the call runs out of memory."""
-        self._whole = note.whole_call(self._name, reason)
-        if reason == failures.SHORT_OF_MEMORY:
-            self._whole = self._whole._replace(remedy=note.remedy_for_turn(self._model))
+    def _explain(self, why: Why, is_offered: bool = False) -> None:
+        """Keeps `why` the call runs whole, in case that memory runs out, and warns if it may."""
+        model = self._model
+        self._whole = note.whole_call(self._name, why, model, bool(rule.thread.vae_call))
+        if why.reason.value.warns and ((self._has_gradients and not is_offered) or self._is_long()):
+            # That reason holds for all parts of the model, which share one warning.
+            name = "the model" if why.reason is Reason.NO_LONGER_AVERAGED else self._name
+            model.warn_of_whole(f"a call of {name} runs unsplit, since {why}")
 
-    def _warn_if_long(self, reason: str) -> None:
-        self._note_whole(reason)
-        is_needed = self._step is not None or self._seems_to_train()
-        if is_needed or (tokens.are_many(self._inputs) and not self._fit().fits_whole):
-            self._warn(reason)
-
-    def _warn(self, reason: str) -> None:
-        self._note_whole(reason)
-        # That reason holds for all parts of the model, which share one warning.
-        name = "the model" if reason == obstacles.NO_LONGER_AVERAGED else self._name
-        self._model.warn_of_whole(f"a call of {name} runs unsplit, since {reason}")
+    def _is_long(self) -> bool:
+        if not rule.can_offer(self._model.run):
+            return False
+        if self._step or self._seems_to_train():
+            return True
+        return tokens.are_many(self._inputs) and not self._fit().is_whole
 
 
 def _digest_of_weights(module: nn.Module) -> int:

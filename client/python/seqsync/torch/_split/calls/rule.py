@@ -1,19 +1,11 @@
-"""Decides whether a call waits for the other ranks or is offered to them.
-
-Note [Which calls take turns]
-A long call of an outermost module with a stack of layers takes turns if all ranks of its group make
-it. A wrapper such as DDP says which calls train. All ranks must make those, so they wait for each
-other. Any other call is offered (offers.py), and so is its backward pass. If the offer is withdrawn
-or a turn fails, the call runs whole.
+"""Finds the facts from which decision/joining.py says whether the ranks meet for a call.
 
 The tests of length and names here only choose between two routes that give the same result.
 """
 
 from __future__ import annotations
 
-import contextlib
 import threading
-from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
@@ -29,15 +21,16 @@ from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._sharded.call import running
 from seqsync.torch._split import phases
 from seqsync.torch._split.calls import parts
+from seqsync.torch._split.decision.joining import Place, TrainingFacts
+from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.model.wrapped import VariableState
 from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.short.tokens import is_longer_than_prompt
 from seqsync.torch._split.state.reach import Reach
-from seqsync.torch._split.waiting import offers
+from seqsync.torch._split.waiting import obstacles, offers
 
-IN_EVAL_MODE = "it is in eval mode"
 TRAINS_BESIDE_VAE = "it is outside torch.no_grad(), and can reach a tensor that needs a gradient"
 
 
@@ -54,6 +47,8 @@ class VaeCall(NamedTuple):
 
     part: nn.Module  # which names its offer, so that the two methods never meet
     nbytes: float  # that it needs at most if it runs whole, or 0 if a turn would save nothing
+    is_image: bool
+    device: torch.device
     is_grad_enabled: bool  # in the script, which then relies on frozen weights
 
 
@@ -63,16 +58,6 @@ class _Thread(threading.local):
 
 
 thread = _Thread()
-
-
-@contextlib.contextmanager
-def inside(step: TrainerStep | None) -> Iterator[None]:
-    outer = thread.step
-    thread.step = step
-    try:
-        yield
-    finally:
-        thread.step = outer
 
 
 def is_inside_call() -> bool:
@@ -90,10 +75,16 @@ def is_traced() -> bool:
 
 
 def can_offer(run: VariableState) -> bool:
-    """Returns whether this thread may offer a call. The ranks' other threads keep no order."""
-    if run.calls() == "training" or not offers.are_possible():
-        return False
-    return thread.step is not None or phases.is_for_main_thread()
+    return why_no_offer(run) is None
+
+
+def why_no_offer(run: VariableState) -> Reason | None:
+    if run.calls() == "training":
+        return Reason.ONLY_TRAINING
+    if not offers.are_possible():
+        return Reason.NO_OTHER_RANKS
+    # The ranks' other threads keep no order.
+    return None if thread.step or phases.is_for_main_thread() else Reason.OTHER_THREAD
 
 
 def may_split_recomputation(model: WatchedModel) -> bool:
@@ -106,23 +97,39 @@ def may_split_recomputation(model: WatchedModel) -> bool:
     return can_offer(model.run) and not compat.in_non_reentrant_recomputation()
 
 
-def doubt(model: WatchedModel, module: nn.Module, is_wrapped: bool, inputs: Inputs) -> str | None:
-    """Returns why other ranks may not make a call with gradients, or no backward pass follow."""
-    if thread.step and thread.step.main is model:
-        return None
-    if model.reducer.must_be_called and not is_wrapped:
-        return "it does not go through the model's wrapper"
-    if thread.step and not (is_wrapped or model.communicates):
-        return "it is not the trainer's own model"
-    beside = []
-    if not is_trainable(module):
-        if any(x.requires_grad for x in tensors_of(inputs).values()):
-            return None
-        beside = _trainable_beside(module)
-        if not beside:
-            return "it has no trainable weight"
-    is_training = any(x.training for x in (*beside, *tree.modules(module)))
-    return None if is_training else IN_EVAL_MODE
+def place_of_call(module: nn.Module) -> Place:
+    return Place(
+        in_transform=compat.in_transform() or compat.in_forward_ad(),
+        in_backward=compat.in_backward(),
+        in_checkpoint=compat.in_checkpoint(),
+        in_reentrant_checkpoint=compat.in_backward() or compat.in_custom_function(None),
+        in_trainer=thread.step is not None,
+        is_trainer_step=obstacles.is_redirected(module),
+    )
+
+
+def trained_anyway(model: WatchedModel, module: nn.Module) -> set[Reason]:
+    """A background thread may make the same calls, to evaluate while the main one trains."""
+    return model.trained_anyway[module, threading.current_thread() is threading.main_thread()]
+
+
+def training_facts(
+    model: WatchedModel, module: nn.Module, is_of_wrapper: bool, inputs: Inputs
+) -> TrainingFacts:
+    outer = phases.of_thread(Phase.IN_DDP, Phase.AS_SCRIPT)
+    is_frozen = not is_trainable(module)
+    has_graph = is_frozen and any(x.requires_grad for x in tensors_of(inputs).values())
+    beside = _trainable_beside(module) if is_frozen and not has_graph else []
+    return TrainingFacts(
+        is_trainers_model=thread.step is not None and thread.step.main is model,
+        needs_wrapper=model.reducer.must_be_called,
+        goes_through_wrapper=is_of_wrapper or (outer is not None and outer.model is model),
+        is_sharded=model.communicates,
+        has_trainable_weights=not is_frozen or bool(beside),
+        input_needs_gradient=has_graph,
+        in_eval_mode=not any(x.training for x in (*beside, *tree.modules(module))),
+        trained_anyway=frozenset(trained_anyway(model, module)),
+    )
 
 
 def _trainable_beside(module: nn.Module) -> list[nn.Module]:
@@ -130,25 +137,27 @@ def _trainable_beside(module: nn.Module) -> list[nn.Module]:
     return [x for x in Reach(module).modules if is_trainable(x)]
 
 
-def is_worth_offering(model: WatchedModel | None, module: nn.Module, inputs: Inputs) -> bool:
-    """Returns whether this rank's call, or that of another rank at the same line, may be long."""
+def why_not_long(model: WatchedModel | None, module: nn.Module, inputs: Inputs) -> Reason | None:
+    """Returns None if this rank's call, or that of another rank at the same line, may be long."""
     if thread.step or thread.vae_call:
-        return inputs.get("past_key_values") is None
-    if not has_long_input(inputs) or _has_cache(inputs):
-        return False
+        return None if inputs.get("past_key_values") is None else Reason.HAS_CACHE
+    if any(is_cache(name, x) for name, x in inputs.items()):  # A turn would have to send all of it.
+        return Reason.ASKS_FOR_CACHE if inputs.get("use_cache") else Reason.HAS_CACHE
+    if not has_long_input(inputs):
+        return Reason.SHORT_SAMPLES
     if model and module in (*model.meetings.offered, *model.changing, *model.layers):
-        return True
+        return None
     tensors = tensors_of(inputs).values()
-    if any(x.is_meta for x in tensors):
-        return False
     needs_gradient = torch.is_grad_enabled() and (
         is_trainable(module) or any(x.requires_grad for x in tensors)
     )
     if not has_stack(module) or (parts.is_part_of_frozen_model(module) and not needs_gradient):
-        return False
+        return Reason.NO_MODEL
+    if any(x.is_meta for x in tensors):
+        return Reason.SHORT_SAMPLES
     if offers.has_been_long(type(module).__name__, is_longer_than_prompt(inputs)):
-        return True
-    return _gets_training_batches(module, needs_gradient)
+        return None
+    return None if _gets_training_batches(module, needs_gradient) else Reason.SHORT_SAMPLES
 
 
 def _gets_training_batches(module: nn.Module, needs_gradient: bool) -> bool:
@@ -159,11 +168,6 @@ def _gets_training_batches(module: nn.Module, needs_gradient: bool) -> bool:
         return needs_gradient or (is_training and bool(_trainable_beside(module)))
     # A reference model, an average of the weights and most teachers get the trained model's inputs.
     return any(x.trains_one_like(module) for x in trained)
-
-
-def _has_cache(inputs: Inputs) -> bool:
-    """Returns whether a call decodes. A turn would have to send its whole KV cache."""
-    return any(is_cache(name, x) for name, x in inputs.items())
 
 
 def is_cache(name: str, x: object) -> bool:

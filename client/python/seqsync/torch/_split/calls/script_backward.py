@@ -23,6 +23,7 @@ from seqsync.torch._models.batch_loop.adapter import process
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import gradients, weight_hooks
 from seqsync.torch._split.backward.reducers import DdpReducer
+from seqsync.torch._split.calls import advice
 from seqsync.torch._split.memory import holders, note, owner
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
@@ -44,7 +45,7 @@ def _arm(original: Callable[..., None], native: object, outputs: object) -> None
 
     If it were armed now, DDP would average only the first turn of the coming backward pass.
     """
-    awaiting = {call.model for call in phases.of_process(*phases.AWAITING_BACKWARD)}
+    awaiting = watched.models_in(*phases.AWAITING_BACKWARD)
     reducers = [model.reducer for model in watched.models() if model in awaiting]
     if not any(x.takes_over_arming(native) for x in reducers if isinstance(x, DdpReducer)):
         original(native, outputs)
@@ -110,8 +111,9 @@ def _run_for_script(
     leaves = gradients.leaves_of(nodes)
     calls = [call for node in nodes if (call := getattr(node, "call_in_turns", None))]
     models = _models_of_pass(calls, nodes, leaves)
-    for model in {call.model for call in calls}:
-        owner.count_graph(model, nodes, leaves.values())
+    called = dict.fromkeys(call.model for call in calls)
+    for model, footprint, nbytes in owner.count_graph(called, nodes, leaves.values()):
+        model.short_calls.add_loss(footprint, nbytes)
     _count_calls(calls, models)
     del nodes
     due = [x for x in models if x.reducer.is_due]
@@ -143,6 +145,8 @@ def _run_for_script(
 
 def _count_calls(calls: list[CallInTurns], models: list[WatchedModel]) -> None:
     """Tells `auto` how many calls share the free memory before one backward pass."""
+    for model in watched.models():
+        model.short_calls.note_kept_caches()
     whole = [x for x in models if calls and x.short_calls.awaiting]
     count = len(calls) + sum(len(x.short_calls.awaiting) for x in whole)
     for model in (*whole, *(call.model for call in calls)):
@@ -201,7 +205,7 @@ def _is_trained_here(model: WatchedModel, nodes: set[Node], leaves: dict[Node, T
     """Returns False if another thread trains `model`, and this pass does not reach it."""
     if model.script_thread == threading.get_ident() or model.is_in_graph(nodes):
         return True
-    return not model.weights.ids().isdisjoint(map(id, leaves.values()))
+    return model.has_any_of(map(id, leaves.values()))
 
 
 def _check(
@@ -297,6 +301,7 @@ def _finish(calls: list[CallInTurns], models: list[WatchedModel], due: list[Watc
 
 def _before_step(optimizer: Any) -> None:
     holders.add_optimizer(optimizer)
+    advice.before_step()
     groups = getattr(optimizer, "param_groups", ())
     for model in watched.models() if not phases.is_busy() else ():
         if model.script_thread == threading.get_ident():

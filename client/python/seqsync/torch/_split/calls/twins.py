@@ -21,6 +21,7 @@ from torch import nn
 from seqsync.torch._core.consistency import handshakes
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
+from seqsync.torch._split.model import watched
 
 
 def twin_of(module: nn.Module) -> nn.Module:
@@ -50,8 +51,8 @@ def call_original(
 
 def _free(reference: weakref.ref[nn.Module]) -> None:
     twin = reference()
-    awaiting = phases.of_process(*phases.AWAITING_BACKWARD)
-    if twin is None or any(call.model.module is twin for call in awaiting):
+    awaiting = watched.models_in(*phases.AWAITING_BACKWARD)
+    if twin is None or any(model.module is twin for model in awaiting):
         return
     shared = vars(twin)  # The module holds it until this function has returned.
     object.__setattr__(twin, "__dict__", shared.copy())

@@ -7,16 +7,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from seqsync.torch._core.averaging import owners
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.reporting.activations import storage_of
 from seqsync.torch._split.model import watched
+from seqsync.torch._split.model.weights import grad_of, local_tensor
 
 # Both are used as sets.
 _modules = WeakIdKeyDictionary()
@@ -36,20 +35,12 @@ def count(device: torch.device) -> Counter[str]:
     sizes: Counter[str] = Counter()
     seen = set()
     for name, values in _holders():
-        for x in (_local(x) for x in values if isinstance(x, Tensor)):
+        for x in (local_tensor(x) for x in values if isinstance(x, Tensor)):
             storage = storage_of(x)
             if x.device == device and storage and storage not in seen:
                 seen.add(storage)
                 sizes[name] += x.untyped_storage().nbytes()
     return +sizes
-
-
-def missing_gradients(device: torch.device) -> int:
-    """Returns the bytes of the gradients that the next backward pass may create on `device`."""
-    trained = (x for x in watched.models() if x.has_trained or not x.is_found)
-    leaves = (p for model in trained for p in model.weights.leaves() if p.requires_grad)
-    leaves = (p for p in leaves if not owners.is_partitioned(p))  # ZeRO-3 keeps its buffers
-    return sum(_local(p).nbytes for p in leaves if p.device == device and _grad_of(p) is None)
 
 
 def weights() -> list[Tensor]:
@@ -69,20 +60,4 @@ def _holders() -> Iterator[tuple[str, Iterable[object]]]:
         stepped = [p for group in optimizer.param_groups for p in group["params"]]
         yield "optimizer state", (*stepped, *compat.tree_leaves(list(optimizer.state.values())))
         leaves += stepped
-    yield "gradients", [_grad_of(p) for p in leaves if p.is_leaf]
-
-
-def _grad_of(weight: Tensor) -> object:
-    """`weight.grad` would count as a use by the script (state/weight_access.py)."""
-    grad: Any = Tensor.grad
-    return grad.__get__(weight)
-
-
-@torch.no_grad()
-def _local(x: Tensor) -> Tensor:
-    """Returns the plain tensor behind a weight of ZeRO-3, of FSDP2, or of another subclass."""
-    x = getattr(x, "ds_tensor", x)
-    if hasattr(x, "to_local"):
-        x = x.to_local()
-    with compat.without_subclasses():
-        return x.detach()
+    yield "gradients", [grad_of(p) for p in leaves if p.is_leaf]

@@ -26,8 +26,10 @@ from seqsync.torch._models.batch_loop import error_notes
 from seqsync.torch._models.batch_loop.adapter import process
 from seqsync.torch._models.module_tree import LAYERS, is_trainable
 from seqsync.torch._models.report import format_size
+from seqsync.torch._sharded.call import OUTPUT
 from seqsync.torch._sharded.interop import checkpoints
 from seqsync.torch._sharded.reporting.observer import RULE_REMEDY
+from seqsync.torch._split.decision.reasons import Reason, Why
 from seqsync.torch._split.memory import holders
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
@@ -36,8 +38,6 @@ _START = "seqsync: SEQSYNC_SPLIT "
 _LISTED = 6  # holders
 _LARGE_SHARE = 0.25  # of the memory, from which on other processes or a gather are the cause
 _DOMINANT_SHARE = 0.75  # likewise for weights, gradients and optimizer states
-_SHORTEN = "Remove that cause (docs/reference/turns.md), or give this call shorter samples."
-_MISJUDGED = "its batch was predicted to fit"
 
 
 class Situation(NamedTuple):
@@ -45,11 +45,11 @@ class Situation(NamedTuple):
 
     text: str
     remedy: str
+    is_misjudged: bool = False  # so that no other memory is to blame
 
 
 _OUTSIDE = Situation(
-    "has not split this code, which is outside the model calls that it splits, as a loss, "
-    "generate and the optimizer's step are",
+    "has not split this code, since it is outside the model's calls",
     "Run this code on smaller pieces. Of VAEs, only diffusers' own for video are split, if they "
     "are frozen and on the GPU; for another, enable its tiling or cache the latents. A loss "
     "inside the model's forward method would be split.",
@@ -63,16 +63,13 @@ class _Step:
 step = _Step()
 
 
-def whole_call(name: str, reason: str, remedy: str = _SHORTEN) -> Situation:
-    return Situation(f"has not split the call of {name}, since {reason}", remedy)
-
-
-def short_call(name: str, model: WatchedModel) -> Situation:
-    if model.run.is_auto and model.run.threshold() is None:
-        remedy = f"Set SEQSYNC_SPLIT={model.run.size()}, or SEQSYNC_SPLIT_ABOVE below its tokens."
-        return whole_call(name, _MISJUDGED, remedy)
-    remedy = "Set SEQSYNC_SPLIT_ABOVE below the tokens of this batch, or to 0."
-    return whole_call(name, "its batch counts as short", remedy)
+def whole_call(name: str, why: Why, model: WatchedModel, is_vae: bool = False) -> Situation:
+    is_from_turn = why.reason is Reason.SHORT_OF_MEMORY
+    remedy = remedy_for_turn(model) if is_from_turn else why.reason.value.remedy
+    if is_vae:
+        remedy = "Call the VAE's enable_tiling(), or cache the latents."
+    text = f"has not split the call of {name}, since {why}"
+    return Situation(text, remedy, is_misjudged=why.reason in (Reason.FITS, Reason.FITS_AS_PLAIN))
 
 
 def add_in_call(error: BaseException, model: WatchedModel, whole: Situation | None) -> None:
@@ -169,7 +166,7 @@ def _split_call(error: BaseException, model: WatchedModel, batch: str) -> Situat
     shortage = Shortage.of(str(error))
     if shortage and call and call.gathers:
         (((operator, source), nbytes),) = call.gathers.most_common(1)
-        if nbytes >= _LARGE_SHARE * shortage.needed and not operator.startswith("the output"):
+        if nbytes >= _LARGE_SHARE * shortage.needed and not operator.startswith(OUTPUT):
             text += f". It has gathered {format_size(nbytes)} for {operator} at {source}"
             return Situation(text, f"Replace that operator, or, {RULE_REMEDY}.")
     return Situation(text, remedy_for_turn(model))
@@ -188,7 +185,7 @@ def remedy_for_turn(model: WatchedModel) -> str:
     if runtime not in checkpoints.runtimes:
         return f"Checkpoint the model's layers if you do not yet, or {more}."
     tiles = "" if runtime.tile_tokens else " and set SEQSYNC_TILE_TOKENS=4096"
-    return f"{first}, or move the checkpoints to CPU memory{tiles} (docs/guide/long-sequences.md)."
+    return f"{first}, or move the checkpoints to CPU memory with save_on_cpu{tiles}."
 
 
 def _text(error: BaseException, situation: Situation) -> str:
@@ -203,7 +200,7 @@ def _text(error: BaseException, situation: Situation) -> str:
         sizes = Counter()
     remedy = situation.remedy
     if shortage:
-        if _MISJUDGED not in situation.text:
+        if not situation.is_misjudged:
             remedy = _remedy_for_other_memory(shortage, sizes.total()) or remedy
         sizes["activations and other tensors"] = shortage.allocated - sizes.total()
         sizes["memory outside this process's allocator"] = shortage.outside

@@ -25,29 +25,35 @@ def count_outputs(model: WatchedModel, tensors: Sequence[Tensor]) -> None:
             footprint.other.count(nbytes, 0, OUTPUTS)
 
 
-def count_graph(model: WatchedModel, nodes: Iterable[Node], leaves: Iterable[Tensor]) -> None:
-    """Precedes the script's backward pass through `nodes`, which one process has too."""
-    footprint = model.adapter and model.adapter.record.end_own()
-    if not footprint:
-        return
+def count_graph(
+    models: Iterable[WatchedModel], nodes: Iterable[Node], leaves: Iterable[Tensor]
+) -> list[tuple[WatchedModel, Footprint, int]]:
+    """Precedes the script's backward pass through `nodes`, which one process has too.
+
+    It returns the `models` whose turns were measured, each with the bytes that the loss has saved.
+    """
+    measured = [(x, own) for x in models if (own := x.adapter and x.adapter.record.end_own())]
+    if not measured:
+        return []
     # Autocast and FSDP make copies of weights, which may be saved transposed.
     weights = {tuple(sorted(x.shape)) for x in (*leaves, *holders.weights())}
     saved = (x for node in nodes for x in compat.saved_by(node) or ())
-    before = footprint.other.kept
-    for x, nbytes in _uncounted(footprint, saved):
+    # The largest model stands for the step, so that its loss is judged once.
+    step, *others = sorted((own for _, own in measured), key=lambda x: -x.saved.in_one_process)
+    for other in others:
+        step.other += other.saved
+        step.counted |= other.counted
+    losses = [loss for _, own in measured for loss in own.losses]
+    of_loss = 0
+    for x, nbytes in _uncounted(step, saved):
         if tuple(sorted(x.shape)) in weights:
             continue
-        if loss := next((each for each in footprint.losses if each.classes in x.shape), None):
+        if loss := next((each for each in losses if each.classes in x.shape), None):
             loss.computed += nbytes / x.itemsize
         else:
-            footprint.other.count(nbytes, nbytes, _SCRIPT)
-    if model.short_calls.own_turn:
-        limits, tokens = model.short_calls.own_turn
-        demand = limits.demand
-        # The script saves the logits of a short turn, which a longer one defers.
-        if demand and bool(demand.footprint.losses) == bool(footprint.losses):
-            demand.script = (footprint.other.kept - before) * demand.tokens / tokens
-            demand.has_whole_logits |= any(x.computed for x in footprint.losses)
+            step.other.count(nbytes, nbytes, _SCRIPT)
+            of_loss += nbytes
+    return [(model, own, of_loss) for model, own in measured]
 
 
 def _uncounted(footprint: Footprint, tensors: Iterable[Tensor]) -> Iterator[tuple[Tensor, int]]:

@@ -22,7 +22,6 @@ from seqsync.torch._internals import tree
 from seqsync.torch._models.record import RecordedCall, StepRecord
 from seqsync.torch._sharded.reporting.footprint import Cause, Uncounted
 from seqsync.torch._split import phases
-from seqsync.torch._split.memory import holders
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.outputs.delivery import Deliveries
 from seqsync.torch._split.short.demand import WeightBytes
@@ -68,7 +67,7 @@ class PeakCheck:
         self._sizes = sizes
         self._before: float = allocator_bytes(device, "allocated")
         self._peak = allocator_bytes(device, "allocated", "peak")
-        self._gradients: float = holders.missing_gradients(device)
+        self._gradients: float = sum(watched.missing_gradients(device).values())
         self._copies = 0
         self._uncounted: Uncounted | None = None
 

@@ -28,19 +28,18 @@ import torch
 
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._internals import compat
+from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.wrapped import WrappedModel
 from seqsync.torch._split.phases import CallState
 from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.waiting.lockstep import Lockstep, OtherRankFailedError
 from seqsync.torch._split.waiting.obstacles import (
     CannotUndoError,
-    Inside,
     ObstacleError,
     ShownObstacles,
     StoppedTurn,
 )
 
-SHORT_OF_MEMORY = "its turn was short of memory"
 _LOST = {"WORKER_LOST", "PEER_LOST"}
 
 
@@ -105,46 +104,45 @@ class Failures:
         if lost:
             lost.check()
 
+    def restart(self, state: CallState, error: Exception) -> ObstacleError | None:
+        """Readies the group to make a failed call without turns, and returns why. Collective.
 
-def restart(state: CallState, error: Exception) -> ObstacleError | None:
-    """Readies the group to make a failed call without turns, and returns why it must. Collective.
+        It returns None if the call cannot begin again, and the caller raises `error`. Raised here,
+        the error would form a reference cycle with this frame and keep the activations alive.
+        """
+        rewind, state.rewind = state.rewind, None
+        if rewind is None:
+            return None
+        runtime = self._model.runtime
+        remote_cause = runtime.jobs.current.session.remote_cause
+        ranks = runtime.group
+        lost = {*_LOST, "TIMEOUT"}
+        if self.lockstep:  # All groups begin again.
+            remote_cause = max(session.remote_cause for session in self._model.sessions())
+            ranks = runtime.everyone
+            lost = _LOST  # After a timeout, the vote shows whether all ranks are still there.
+        is_stopped = state.obstacle is not None or f": {StoppedTurn.__name__}: " in remote_cause
+        has_lost_rank = isinstance(error, Error) and error.code in lost and not remote_cause
+        if has_lost_rank or not (state.offer or is_stopped):
+            return None
 
-    It returns None if the call cannot begin again, and the caller raises `error`. Raised here, the
-    error would form a reference cycle with this frame and keep the activations alive.
-    """
-    rewind, state.rewind = state.rewind, None
-    if rewind is None:
-        return None
-    runtime = state.model.runtime
-    remote_cause = runtime.jobs.current.session.remote_cause
-    ranks = runtime.group
-    lost = {*_LOST, "TIMEOUT"}
-    if state.model.failures.lockstep:  # All groups begin again.
-        remote_cause = max(session.remote_cause for session in state.model.sessions())
-        ranks = runtime.everyone
-        lost = _LOST  # After a timeout, the vote shows whether all ranks are still there.
-    is_stopped = state.obstacle is not None or f": {StoppedTurn.__name__}: " in remote_cause
-    has_lost_rank = isinstance(error, Error) and error.code in lost and not remote_cause
-    if has_lost_rank or not (state.offer or is_stopped):
-        return None
-
-    state.model.failures.abort(error, may_restart=True)
-    free_activations(error)
-    rewind()
-    is_remote = remote_cause or isinstance(error, OtherRankFailedError)
-    cause = None if is_remote else f"{type(error).__name__}: {error}"
-    own = state.obstacle, cause, isinstance(error, CannotUndoError)
-    found, causes, are_final = zip(*ranks.objects(own), strict=True)
-    if any(are_final):
-        return None
-    if obstacle := next(filter(None, found), None):
-        return ObstacleError(obstacle)
-    cause = next(filter(None, causes), remote_cause)
-    return ObstacleError(f"its turn has failed: {cause}", Inside.NOTHING)
+        self.abort(error, may_restart=True)
+        free_activations(error)
+        rewind()
+        is_remote = remote_cause or isinstance(error, OtherRankFailedError)
+        cause = None if is_remote else f"{type(error).__name__}: {error}"
+        own = state.obstacle, cause, isinstance(error, CannotUndoError)
+        found, causes, are_final = zip(*ranks.objects(own), strict=True)
+        if any(are_final):
+            return None
+        if obstacle := next(filter(None, found), None):
+            return ObstacleError(*obstacle)
+        cause = next(filter(None, causes), remote_cause)
+        return ObstacleError(Reason.TURN_FAILED, cause)
 
 
-class OtherBatchFailed(Exception):  # noqa: N818
-    """Says that only other ranks' batches or a smaller group have failed, so it begins again."""
+class BeginAgain(Exception):  # noqa: N818
+    """Says that the call was only measured, or that other batches or a smaller group failed."""
 
 
 class Retry:

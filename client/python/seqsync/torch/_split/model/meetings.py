@@ -13,13 +13,15 @@ from seqsync.errors import Error, UnsupportedError, may_be_from_unequal_calls
 from seqsync.torch._core.consistency.handshakes import Intent
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
+from seqsync.torch._split.decision.agreement import Summary
 from seqsync.torch._split.model.failures import Failures
 from seqsync.torch._split.model.wrapped import WrappedModel
 from seqsync.torch._split.waiting import offers
 
 T = TypeVar("T")
 
-_MEETING_VALUES = 17  # all meetings have as many, so that ranks at different ones can tell
+# All meetings have as many, so that ranks at different ones can tell.
+_MEETING_VALUES = len(Summary().numbers())
 _ABSENCES = "TIMEOUT", "WORKER_LOST", "INVALID"
 
 

@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import torch
 from torch import nn
 
+from seqsync.torch._sharded.reporting.footprint import Footprint
+from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.wrapped import WrappedModel
 from seqsync.torch._split.short.awaiting import AwaitingCalls
-from seqsync.torch._split.short.limits import Limits
+from seqsync.torch._split.short.limits import Limits, Nearest
 from seqsync.torch._split.short.planner import Planner
 from seqsync.torch._split.short.tokens import Sizes
+
+
+class FoundLimit(NamedTuple):
+    """Says how many tokens of the named module fit whole, in so many bytes."""
+
+    tokens: int
+    nbytes: int
+    name: str
 
 
 class ShortCalls:
@@ -19,8 +31,9 @@ class ShortCalls:
         self._model = model
         self.input_sizes: Sizes = {}  # of the latest call for which the ranks have met
         self.calls_in_backward = 1  # the most, of any models, in a backward pass through this one
-        self.own_turn: tuple[Limits, float] | None = None  # the latest that trains, and its tokens
-        self.most_tokens: dict[nn.Module, int] = {}  # that fit one rank, as `auto` has logged
+        self.own_turn = Nearest()  # the latest that trains
+        self.found_limits: dict[nn.Module, FoundLimit] = {}  # see calls/advice.py
+        self.reasons: set[Reason] = set()  # for the routes of its predicted training calls
         self.training_peak = 0  # of the allocator of its GPU, in bytes
         self.awaiting = AwaitingCalls()  # that have run whole
         self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients
@@ -37,6 +50,19 @@ class ShortCalls:
         """Returns the limits of the calls with gradients, for all modules other than one."""
         found = self._limits.items()
         return [x for (module, trains), x in found if trains and module is not without]
+
+    def add_loss(self, footprint: Footprint, nbytes: float) -> None:
+        """Notes what the script's loss has saved after this rank's turn with that `footprint`."""
+        demand, tokens, *_ = self.own_turn
+        # The script saves the logits of a short turn, which a longer one defers.
+        if demand and bool(demand.footprint.losses) == bool(footprint.losses):
+            demand.script = nbytes * demand.tokens / tokens
+            demand.has_whole_logits |= any(x.computed for x in footprint.losses)
+
+    def note_kept_caches(self) -> None:
+        """Precedes a backward pass, whose peak a KV cache raises if the script still has it."""
+        for limits in self._limits.values():
+            limits.keeps_cache |= bool(limits.caches)
 
     def note_peak(self, device: torch.device) -> None:
         """Follows a backward pass in turns, since the script may reset the allocator's peak."""

@@ -21,12 +21,15 @@ from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.batch_loop.adapter import TurnAdapter, adapters_for
 from seqsync.torch._models.module_tree import is_trainable
 from seqsync.torch._sharded.interop import native
+from seqsync.torch._split import phases
+from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.failures import Failures
 from seqsync.torch._split.model.meetings import Meetings
 from seqsync.torch._split.model.replays import Replays
 from seqsync.torch._split.model.short_calls import ShortCalls
 from seqsync.torch._split.model.weights import TrainedWeights
 from seqsync.torch._split.model.wrapped import VariableState, WrappedModel
+from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.reporting import sending
 from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.short.planner import TurnPlan
@@ -44,6 +47,20 @@ def models() -> list[WatchedModel]:
     """Returns the watched models that are alive, in an order that is equal on all ranks."""
     found = (reference() for reference in _models.valuerefs())  # a copy, as threads add models
     return [model for model in found if model]
+
+
+def missing_gradients(
+    device: torch.device, called: WatchedModel | None = None
+) -> dict[WatchedModel, int]:
+    """Returns the bytes that the next backward pass may add on `device`, for each model."""
+    trained = (x for x in models() if x is called or x.has_trained or not x.is_found)
+    return {x: x.weights.missing_gradients(device) for x in trained}
+
+
+def models_in(*wanted: Phase) -> list[WatchedModel]:
+    """Returns the model of each call of this process that has one of the `wanted` phases."""
+    found = (call.model for call in phases.of_process(*wanted))
+    return [model for model in found if isinstance(model, WatchedModel)]
 
 
 class WatchedModel(WrappedModel):
@@ -70,7 +87,8 @@ class WatchedModel(WrappedModel):
         self.backward_passes = 0  # through its calls in turns
         self.has_backward_code = False  # a split call has had a tensor's hook or a Function
         self.has_large_attributes = False  # that a call leaves behind, such as attention maps
-        self.trained_anyway: set[object] = set()  # kinds of calls that did not look like training
+        # The doubts that a backward pass has removed, by module and by whether on the main thread
+        self.trained_anyway: dict[tuple[nn.Module, bool], set[Reason]] = defaultdict(set)
         self.changing: dict[nn.Module, set[str]] = {}  # see `SavedState`
         # By the called module and the size of the group
         self.large_caches: dict[tuple[nn.Module, int], LargeCache] = defaultdict(LargeCache)
@@ -80,6 +98,10 @@ class WatchedModel(WrappedModel):
     def __reduce__(self) -> tuple[type[None], tuple[()]]:
         """Pickles this object as None, so that a copy of the module is not watched."""
         return type(None), ()
+
+    def has_any_of(self, weights: Iterable[int]) -> bool:
+        """Returns whether one of these ids is that of a weight that it trains."""
+        return not self.weights.ids().isdisjoint(weights)
 
     def is_on(self) -> bool:
         """Returns False if the script splits the model in its own way, or wants no split."""
@@ -158,7 +180,7 @@ class WatchedModel(WrappedModel):
             rank = self.runtime.group.rank % len(plan.sizes)
             training.add_batch(module, tokens, rank in plan.owners)
         name = "single layers" if module in self.layers else type(module).__name__
-        self.run.note_split(name, self.runtime.group.size)
+        self.run.note_split(name)
 
     def warn_of_whole(self, reason: str) -> None:
         """Records a call that runs whole without a plan."""

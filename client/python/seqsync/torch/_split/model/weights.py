@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import itertools
+from typing import Any
 from weakref import WeakValueDictionary
 
+import torch
 from torch import Tensor
 
+from seqsync.torch._core.averaging import owners
 from seqsync.torch._internals import compat, fsdp1, tree
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.local_gradients import LocalGradients
@@ -44,6 +47,12 @@ class TrainedWeights:
         }
         return gathered.union(map(id, (*self.leaves(), *self._model.reducer.gathered())))
 
+    def missing_gradients(self, device: torch.device) -> int:
+        """Returns the bytes of the gradients that the next backward pass may create on `device`."""
+        leaves = (p for p in self.leaves() if p.requires_grad and p.device == device)
+        leaves = (p for p in leaves if not owners.is_partitioned(p))  # ZeRO-3 keeps its buffers
+        return sum(local_tensor(p).nbytes for p in leaves if grad_of(p) is None)
+
     def find_hooks(self) -> None:
         """Notes the weights that have hooks of the script. ZeRO takes their gradients away."""
         if self._model.reducer.communicates:
@@ -65,3 +74,19 @@ class TrainedWeights:
             return True
         is_averaged = self._model.communicates or self._model.reducer.will_average()
         return self.local_gradients.must_be_own and not is_averaged
+
+
+def grad_of(weight: Tensor) -> object:
+    """`weight.grad` would count as a use by the script (state/weight_access.py)."""
+    grad: Any = Tensor.grad
+    return grad.__get__(weight)
+
+
+@torch.no_grad()
+def local_tensor(x: Tensor) -> Tensor:
+    """Returns the plain tensor behind a weight of ZeRO-3, of FSDP2, or of another subclass."""
+    x = getattr(x, "ds_tensor", x)
+    if hasattr(x, "to_local"):
+        x = x.to_local()
+    with compat.without_subclasses():
+        return x.detach()

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from seqsync.errors import UnsupportedError
+from seqsync.torch._internals import compat
 
 _INSTANCE_ATTRIBUTES = """layers key_cache value_cache conv_states ssm_states is_updated
     self_attention_cache cross_attention_cache""".split()
@@ -62,6 +63,10 @@ class UnaskedCache:
         if self.compute is None:
             return UnaskedCache, (None,)
         return self.become_cache().__reduce_ex__(protocol)
+
+
+def unasked(result: object) -> list[UnaskedCache]:
+    return [x for x in compat.tree_leaves(result) if type(x) is UnaskedCache]
 
 
 def complete(arguments: Iterable[object]) -> None:

@@ -2,9 +2,9 @@
 
     tokens.py     how many tokens a call will have, from the shapes of its inputs
     demand.py     how much memory they need
+    limits.py     what the turns so far have shown of both
     clips.py      how much a video VAE needs
     room.py       how much is free
-    limits.py     how many fit whole
     awaiting.py   how many earlier ones still hold their activations
     planner.py    asks the daemon which calls get a turn
     head.py       keeps a whole call from holding all its logits

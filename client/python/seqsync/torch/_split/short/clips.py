@@ -11,6 +11,7 @@ from collections.abc import Hashable
 from typing import NamedTuple
 
 _CLIPS_KEPT = 256
+_PIXEL_ELEMENTS = 2048  # that an image needs at most: 8 tensors of 256 channels
 
 
 class Clip(NamedTuple):
@@ -18,6 +19,12 @@ class Clip(NamedTuple):
 
     kind: Hashable  # all that decides its memory, apart from the sizes
     sizes: tuple[int, int, int]  # the samples, the frames, and the positions in a frame
+    pixel_bytes: int  # of an image at full size, for one channel; 0 for several frames
+
+    @property
+    def estimate(self) -> int:
+        """The bytes of an image that has not been measured."""
+        return self.pixel_bytes * _PIXEL_ELEMENTS
 
     def growth_over(self, other: Clip) -> float:
         pairs = zip(self.sizes, other.sizes, strict=True)
@@ -35,4 +42,7 @@ class MeasuredClips(dict[Clip, float]):
     def predict(self, clip: Clip) -> float:
         """Returns an upper bound, or infinity. A mask of attention grows with the square."""
         alike = (x for x in self if x.kind == clip.kind)
-        return min((self[x] * clip.growth_over(x) ** 2 for x in alike), default=math.inf)
+        bounds = [self[x] * clip.growth_over(x) ** 2 for x in alike]
+        if clip.pixel_bytes and all(self[x] <= x.estimate for x in self if x.pixel_bytes):
+            bounds.append(clip.estimate)
+        return min(bounds, default=math.inf)

@@ -7,6 +7,8 @@ above the copies of weights that autocast or FSDP holds throughout:
     the loss             saved activations + logits, or whatever the script saves
     a layer's backward   saved activations + that layer's + gradients of activations and weights
     the end              gradients of weights that are not yet accumulated or sharded
+
+Beyond the measured length, it assumes the worst: all memory grows with the square of the length.
 """
 
 from __future__ import annotations
@@ -19,10 +21,15 @@ from torch import nn
 
 from seqsync.torch._core.averaging import owners
 from seqsync.torch._models.module_tree import is_stack
+from seqsync.torch._sharded.call import MIN_TOKENS
 from seqsync.torch._sharded.reporting.footprint import Footprint
-from seqsync.torch._split.short.tokens import Sizes
+from seqsync.torch._split.short.tokens import Shape
 
 LOGIT_BYTES = 14  # for a token and a class: the logit, the log-softmax and two gradients
+FEATURE_BYTES = 64  # for a token and a feature: the least that a layer's backward pass needs
+_BIAS_BYTES = 2  # for a pair of tokens: what PyTorch makes of a flag in a mask
+MASK_BYTES = 1 + _BIAS_BYTES
+SCORE_BYTES = 12  # for a pair and a head: the score, its softmax and a gradient
 _COPY_BYTES = 6  # for a weight that FSDP gathers in float32, and autocast then casts
 # These count tensors of the largest size.
 _OPERAND_COPIES = 2  # in another type, and contiguous
@@ -30,11 +37,11 @@ _GRADIENTS = 3  # of an operator's result and of two operands
 _LOSS_COPIES = 3  # of a tensor that the script's loss saves: itself and two gradients
 
 
-class Scale(NamedTuple):
-    """Compares a call with the measured turn."""
+class AttentionBytes(NamedTuple):
+    """Holds what attention needs in a whole call. A turn needs neither masks nor scores."""
 
-    tokens: float  # of all samples, over those of the turn
-    length: float  # likewise for one sample, but at least 1
+    of_pair: int = 0  # of tokens
+    of_token: int = 0  # in one layer, with K/V for each head of queries
 
 
 class WeightBytes(NamedTuple):
@@ -82,60 +89,103 @@ class Demand:
     """Holds the memory of one turn, in bytes."""
 
     footprint: Footprint
-    sizes: Sizes  # of its inputs
+    shape: Shape
     tokens: float
-    samples: int
     ranks: int
     weights: WeightBytes
+    attention: AttentionBytes
     kv_cache: float  # that a whole call without gradients would return
-    may_store_scores: bool  # so that its memory may grow with the square of the length
     script: float = 0  # that the script's code after the call saves
     has_whole_logits: bool = False  # the script's loss cannot take them in blocks
 
-    def with_gradients(
-        self, scale: Scale, ranks: int, defers: bool, attention: float, masks: float = 0
-    ) -> float:
-        """Returns the peak of a call on so many `ranks`, above the memory in use before it.
+    def growth(self, tokens: float, samples: int) -> float:
+        """Returns the most that the activations of a call may be, over those of the turn."""
+        return tokens / self.tokens * self.lengthening(tokens, samples)
 
-        The measured turn may lack the bytes of one layer's `attention`, and those of saved `masks`.
+    def lengthening(self, tokens: float, samples: int) -> float:
+        """Returns the length of a call's samples over that of the turn's, but at least 1."""
+        length = max(tokens / self.tokens * self.shape.samples / samples, 1)
+        if self.shape.samples >= MIN_TOKENS:  # So long a first axis may be that of the tokens.
+            length = max(length, samples / self.shape.samples)
+        return length
+
+    def bytes_of_whole(
+        self, tokens: float, samples: int, defers: bool, gradients: float = 0
+    ) -> float:
+        """Returns the peak of a whole call, above the memory in use before it.
+
+        It counts a dense mask wherever padding would need one, since no shape shows padding.
+        The result includes the `gradients` that its backward pass creates.
         """
+        whole, growth = self.footprint.whole, self.growth(tokens, samples)
+        pairs = tokens**2 / samples if self.attention.of_pair else 0
+        repeated = tokens * self.attention.of_token if self.attention.of_pair else 0
+        if self.attention.of_pair == MASK_BYTES and whole.pairs:  # A vision tower has no mask.
+            pairs = whole.pairs * (tokens / self.tokens) ** 2 * self.shape.samples / samples
+            repeated = whole.keys * tokens / self.tokens * self.attention.of_token
+        attention = self.attention.of_pair * pairs + repeated
+        if not torch.is_grad_enabled():
+            return self._without_gradients(growth, defers, attention) + self.cache_of(tokens)
+        # All layers share the flags, but each one without a checkpoint saves its own bias and K/V.
+        masks = pairs + whole.saved_attentions * (_BIAS_BYTES * pairs + repeated)
+        attention += repeated - pairs  # with the gradients of K/V, and without the flags
+        return self._with_gradients(growth, 1, defers, attention, masks, gradients)
+
+    def bytes_of_turn(self, tokens: float, samples: int, ranks: int, gradients: float = 0) -> float:
+        """Returns the same for a turn. It counts K/V of all tokens, which a rank may receive."""
+        attention = tokens * self.attention.of_token
+        growth = self.growth(tokens, samples)
+        return self._with_gradients(growth, ranks, True, attention, 0, gradients)
+
+    def cache_of(self, tokens: float) -> float:
+        return tokens / self.tokens * self.kv_cache
+
+    def _with_gradients(
+        self,
+        growth: float,
+        ranks: int,
+        defers: bool,
+        attention: float,
+        masks: float,
+        gradients: float,
+    ) -> float:
+        """The measured turn may lack the bytes of one layer's `attention`, and of saved `masks`."""
         footprint, whole, weights = self.footprint, self.footprint.whole, self.weights
-        share = self._growth(scale) / ranks
-        unsplit = (footprint.saved + footprint.other).unsplit.total()
+        share = growth / ranks
+        unsplit = footprint.saved.unsplit.total() + footprint.other.unsplit.total()
         # A tensor that the turn has not split may be a mask, or have a fixed size.
-        unsplit_growth = max(scale.tokens * scale.length, 1) - share
+        unsplit_growth = max(growth, 1) - share
         saved = masks + share * whole.kept + unsplit_growth * min(unsplit, whole.kept)
         layer = share * (whole.recomputed + _GRADIENTS * whole.largest_gradient)
         layer += unsplit_growth * footprint.layer.unsplit.total()
+        layer += attention + weights.gathered + weights.in_layer
         if ranks > 1:
             saved += share * self.ranks * footprint.kept_attention
-        loss = self._logits(scale, defers) + scale.tokens * _LOSS_COPIES * self.script
+        loss = self._logits(growth, defers) + growth * _LOSS_COPIES * self.script
         operator = max(share * _OPERAND_COPIES * whole.largest_tensor, masks + attention)
-        return weights.lasting + max(
+        in_passes = weights.lasting + max(
             weights.gathered + share * whole.peak + operator,
             saved + loss,
-            saved + layer + attention + weights.gathered + weights.in_layer,
+            saved + layer,
             weights.at_end,
         )
+        # By the first layer's backward pass, the saved activations have given way to the gradients.
+        at_end = weights.lasting + weights.at_end if weights.gathered else 0  # of FSDP's root
+        return max(in_passes, gradients + max(layer, at_end))
 
-    def without_gradients(self, scale: Scale, defers: bool, attention: float) -> float:
-        """Returns the same for a whole call that saves nothing."""
+    def _without_gradients(self, growth: float, defers: bool, attention: float) -> float:
         whole = self.footprint.whole
-        growth = self._growth(scale)
         copies = _OPERAND_COPIES * whole.largest_tensor
         # If the turn has saved its tensors, they were not transient.
         layer = growth * (max(whole.transient, copies) + copies) + attention
-        outputs = growth * self.footprint.other.in_one_process + scale.tokens * self.kv_cache
+        outputs = growth * self.footprint.other.in_one_process
         weights = self.weights.lasting + self.weights.gathered
-        return weights + outputs + max(layer, self._logits(scale, defers))
+        return weights + outputs + max(layer, self._logits(growth, defers))
 
-    def _growth(self, scale: Scale) -> float:
-        return scale.tokens * (scale.length if self.may_store_scores else 1)
-
-    def _logits(self, scale: Scale, are_deferred: bool) -> float:
+    def _logits(self, growth: float, are_deferred: bool) -> float:
         total = 0.0
         for loss in self.footprint.losses:
-            elements = scale.tokens * loss.elements
+            elements = growth * loss.elements
             if are_deferred:
                 total += loss.copied_bytes
             if not are_deferred or loss.computed or self.has_whole_logits:

@@ -1,8 +1,8 @@
-"""Learns from the turns of a module how large its whole calls may be.
+"""Learns from the turns of a module what its whole calls would need.
 
-`fit` asks whether a call needs no more memory than a share of a turn has needed. That depends on
-sizes alone, and not on free memory. So a run repeats, and the peak never rises.
-A resumed run begins again without any share, and so needs no more memory than the first.
+`over_share` compares a call with a rank's share of a turn. That depends on sizes alone, and not on
+free memory. So a run repeats, and the peak never rises. A resumed run begins again without any
+share, and so needs no more memory than the first.
 """
 
 from __future__ import annotations
@@ -10,50 +10,55 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
-from collections.abc import Hashable, Iterator
+import weakref
+from collections import deque
+from collections.abc import Hashable, Iterable, Iterator
 from typing import NamedTuple
 
-import torch
 from torch import nn
 
 from seqsync.torch._internals import tree
 from seqsync.torch._models.cost import AssumedTransformer
 from seqsync.torch._models.record import RecordedCall
-from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
+from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.reporting.footprint import Footprint
+from seqsync.torch._split.decision.fitting import WholeNeed
 from seqsync.torch._split.short import head
-from seqsync.torch._split.short.demand import LOGIT_BYTES, Demand, Scale, WeightBytes
-from seqsync.torch._split.short.tokens import Sizes, TokenCounts
+from seqsync.torch._split.short.demand import (
+    FEATURE_BYTES,
+    LOGIT_BYTES,
+    MASK_BYTES,
+    SCORE_BYTES,
+    AttentionBytes,
+    Demand,
+    WeightBytes,
+)
+from seqsync.torch._split.short.tokens import Shape, Sizes, TokenCounts
 
-# Bytes at the peak. A turn has only the first kind, but a whole call may have all.
-FEATURE_BYTES = 64  # for a token and a feature: the least that a layer's backward pass needs
-_BIAS_BYTES = 2  # for a pair of tokens: what PyTorch makes of a flag in a mask
-_MASK_BYTES = 1 + _BIAS_BYTES
-SCORE_BYTES = 12  # for a pair and a head: the score, its softmax and a gradient
 _POSITIONS = 8  # later calls before one backward pass count as the last of these
-_LONGER = 1.5  # times the tokens of the measured turn, from which on another one is measured
+_LONGER = 1.25  # times the size of a measured turn, from which on another one is measured
 _REACH = 4  # likewise, up to which memory is predicted
+_LOOSE = 2  # times a call's tokens, from which on a bound is worth replacing
 _KINDS_KEPT = 64
+_TURNS_KEPT = 8  # of a kind, such as the longest clip and the one with the largest frames
 
 _events = itertools.count(1)  # orders the first calls and the turns of all modules
 
 
-class Fit(NamedTuple):
-    """Says how many tokens a rank expects of its call, and whether that can run whole."""
-
-    tokens: float
-    fits_whole: bool
-    defers_logits: bool = False  # or else it would not fit
-    may_fail: bool = False  # and must then take a turn after all
-    least_ranks: int = 0  # of its turn; 0 stands for the largest group
-
-
 @dataclasses.dataclass
 class _Measured:
-    """Describes the longest measured turn of one kind of call."""
-
-    tokens: float = 0
+    shape: Shape
+    tokens: float
     demand: Demand | None = None  # unless that turn has hidden its memory
+
+
+class Nearest(NamedTuple):
+    """Compares a call with the measured turn that is most like it."""
+
+    demand: Demand | None = None
+    tokens: float = math.inf  # of a call that is like that turn, and in no part smaller
+    is_in_reach: bool = False
+    is_worth_measuring: bool = True
 
 
 class Limits:
@@ -61,6 +66,9 @@ class Limits:
 
     A call's `position` is the number of the model's calls that await their backward pass. Each has
     its own share, since their activations add up.
+
+    Each `kind` of call has its own measured turns. One module may encode or decode as a flag says,
+    and needs more once its layers are unfrozen.
     """
 
     def __init__(self, module: nn.Module) -> None:
@@ -68,14 +76,14 @@ class Limits:
         self.token_share = 1.0  # of its tokens that reach the layers, as after a speech frontend
         self.exceeds_estimate: bool | None = None  # as a whole call with a cache has shown
         self.trained_weights = 0  # their number in the latest measured turn
-        self.kinds: dict[Hashable, _Measured] = {}  # see `select`
-        self._selected = _Measured()
+        self.caches: weakref.WeakSet[object] = weakref.WeakSet()  # in the outputs of its turns
+        self.keeps_cache = False  # the script has had one of them during a backward pass
+        self._kinds: dict[Hashable, deque[_Measured]] = {}
         self._counts = TokenCounts()
         self._shares = [0.0] * (_POSITIONS + 1)  # in tokens, of the largest calls
         self._head: tuple[int, int] | None = None  # the classes and the width of deferred logits
         self._pair_cost = 0.0  # the memory of a pair of tokens, over that of a token
-        self._pair_bytes = 0
-        self._kv_bytes = 0  # of a token in one layer, with K/V for each head of queries
+        self._attention = AttentionBytes()
         self._is_compiled = False
         self._first_call = next(_events)
         self._latest_turn = 0
@@ -102,48 +110,68 @@ class Limits:
         position = min(position, _POSITIONS)
         self._shares[position] = max(self._shares[position], share)
         self._head = self._head or call.deferred_head
-        for width, pair_bytes in _bytes_of_pairs(call):
-            self._pair_bytes = max(self._pair_bytes, pair_bytes)
-            self._pair_cost = max(self._pair_cost, pair_bytes / (FEATURE_BYTES * width))
-        for layer in call.runtime.jobs.layers:
-            nbytes = layer.heads * (layer.dim + layer.value_dim) * layer.dtype.itemsize
-            self._kv_bytes = max(self._kv_bytes, nbytes)
+        for width, layer in _bytes_of_attention(call):
+            self._attention = AttentionBytes(*map(max, self._attention, layer))
+            self._pair_cost = max(self._pair_cost, layer.of_pair / (FEATURE_BYTES * width))
         self._is_compiled |= bool(call.graphs)
+        for demand in self.demands():  # This turn may show that they had fewer than it seemed.
+            demand.tokens = min(demand.tokens, self.predict(demand.shape.sizes))
 
-    def select(self, kind: Hashable) -> None:
-        """Has the following methods measure and predict this kind of call.
+    def demands(self) -> list[Demand]:
+        return [x.demand for turns in self._kinds.values() for x in turns if x.demand]
 
-        One module may encode or decode as a flag says, and needs more once its layers are unfrozen.
+    def nearest(self, kind: Hashable, shape: Shape, tokens: float) -> Nearest:
+        """Finds the measured turn that gives the lowest bound for a call of so many `tokens`."""
+        turns = self._kinds.get((kind, shape.flags))
+        if turns is not None and math.isinf(tokens):  # No further measurement would predict it.
+            return Nearest(is_in_reach=True, is_worth_measuring=False)
+        return self._nearest_of(turns or (), shape, tokens)
+
+    def nearest_of_each_kind(self, shape: Shape, tokens: float) -> list[Nearest]:
+        """It leaves out a kind that lacks one of the call's inputs."""
+        found = (self._nearest_of(turns, shape, tokens) for turns in self._kinds.values())
+        return [x for x in found if x.demand and math.isfinite(x.tokens)]
+
+    def _nearest_of(self, turns: Iterable[_Measured], shape: Shape, tokens: float) -> Nearest:
+        nearest, lowest = Nearest(), math.inf
+        for turn in sorted(turns, key=lambda x: x.tokens):
+            demand = turn.demand
+            measured = demand.tokens if demand else turn.tokens
+            equivalent = max(tokens, shape.growth_over(turn.shape) * measured)
+            length = demand.lengthening(equivalent, shape.samples) if demand else 1
+            if equivalent * length <= lowest:
+                lowest = equivalent * length
+                growth = max(equivalent / measured, length)
+                is_unlike = growth > _LONGER or equivalent > _LOOSE * tokens
+                nearest = Nearest(demand, equivalent, growth <= _REACH, is_unlike)
+        return nearest
+
+    def add_memory(self, kind: Hashable, shape: Shape, call: RecordedCall, allocated: int) -> bool:
+        """Follows `add` for a turn that was worth measuring, and has kept `allocated` bytes.
+
+        It returns False if the turn has hidden its memory.
         """
-        self._selected = self.kinds[kind] = self.kinds.pop(kind, _Measured())
-        if len(self.kinds) > _KINDS_KEPT:
-            del self.kinds[next(iter(self.kinds))]
-
-    @property
-    def demand(self) -> Demand | None:
-        return self._selected.demand
-
-    def measured_kinds(self) -> Iterator[Demand]:
-        """Selects each kind that has a demand, one after the other."""
-        for measured in self.kinds.values():
-            if measured.demand:
-                self._selected = measured
-                yield measured.demand
-
-    def needs_measuring(self, sizes: Sizes) -> bool:
-        return self.equivalent(sizes, self.predict(sizes)) > _REACH * self._selected.tokens
-
-    def is_worth_measuring(self, sizes: Sizes) -> bool:
-        return self.equivalent(sizes, self.predict(sizes)) > _LONGER * self._selected.tokens
-
-    def add_memory(self, sizes: Sizes, samples: int, call: RecordedCall, allocated: int) -> None:
-        """Follows `add` for a turn that was worth measuring, and has kept `allocated` bytes."""
-        tokens = self._selected.tokens = self.predict(sizes)
+        key = kind, shape.flags
+        turns = self._kinds[key] = self._kinds.pop(key, deque(maxlen=_TURNS_KEPT))
+        if len(self._kinds) > _KINDS_KEPT:
+            del self._kinds[next(iter(self._kinds))]
+        earlier = turns[-1].demand if turns else None
+        tokens = self.predict(shape.sizes)
+        if math.isinf(tokens):
+            return False
         footprint = call.footprint
-        if footprint is None or math.isinf(tokens):
-            return
-        has_attention = max(call.attended_tokens, default=0) > call.group.size
-        if has_attention:
+        demand = self._demand_of(call, footprint, shape, allocated) if footprint else None
+        turns.append(_Measured(shape, tokens, demand))
+        if demand and earlier and len(earlier.footprint.losses) == len(demand.footprint.losses):
+            demand.script = earlier.script * demand.tokens / earlier.tokens
+            demand.has_whole_logits = earlier.has_whole_logits
+        return demand is not None
+
+    def _demand_of(
+        self, call: RecordedCall, footprint: Footprint, shape: Shape, allocated: int
+    ) -> Demand:
+        tokens = self.predict(shape.sizes)
+        if max(call.attended_tokens, default=0) > call.group.size:
             tokens = min(tokens, max(call.first_tokens, *call.attended_tokens))
         whole = footprint.whole
         if call.graphs:  # whose inner tensors nothing has seen
@@ -155,77 +183,20 @@ class Limits:
         if footprint.is_partial:  # These bytes may be copies of weights, or hidden activations.
             whole.kept += uncounted * call.group.size
         self.trained_weights = count_trained(call.context.module)
-        earlier = self.demand
-        demand = self._selected.demand = Demand(
-            footprint,
-            sizes,
-            tokens,
-            samples,
-            call.group.size,
-            WeightBytes.of(call.context.module, uncounted),
-            kv_cache=tokens * _cache_bytes_of_token(call),
-            may_store_scores=not has_attention or self._pair_bytes > _MASK_BYTES,
-        )
-        if earlier and len(earlier.footprint.losses) == len(footprint.losses):
-            demand.script = earlier.script * tokens / earlier.tokens
-            demand.has_whole_logits = earlier.has_whole_logits
+        weights = WeightBytes.of(call.context.module, uncounted)
+        kv_cache = tokens * _cache_bytes_of_token(call)
+        return Demand(footprint, shape, tokens, call.group.size, weights, self._attention, kv_cache)
 
-    def equivalent(self, sizes: Sizes, tokens: float) -> float:
-        """Returns the tokens of a call that is like the measured one, and in no part smaller.
-
-        A long text beside a short video has few tokens, and may still need the most memory.
-        """
-        if self.demand is None:
-            return tokens
-        growth = self._counts.growth_of_parts(sizes, self.demand.sizes)
-        return max(tokens, growth * self.demand.tokens)
-
-    def can_predict(self, sizes: Sizes, tokens: float) -> bool:
-        """Returns whether a call is near enough to the measured turn for the next two methods."""
-        demand = self.demand
-        if torch.is_grad_enabled() and self._counts.is_ambiguous(sizes):
-            return False  # Its batches would look equal, and never be balanced.
-        return demand is not None and self.equivalent(sizes, tokens) <= _REACH * demand.tokens
-
-    def bytes_of_whole(self, tokens: float, samples: int, defers_logits: bool) -> float:
-        """Counts a dense mask wherever padding would need one, since no shape shows padding."""
-        assert self.demand
-        scale = self._scale(tokens, samples)
-        pairs = tokens**2 / samples if self._pair_bytes else 0
-        repeated = tokens * self._kv_bytes if self._pair_bytes else 0
-        whole = self.demand.footprint.whole
-        if self._pair_bytes == _MASK_BYTES and whole.pairs:  # A vision tower has no mask.
-            pairs = whole.pairs * scale.tokens**2 * self.demand.samples / samples
-            repeated = whole.keys * scale.tokens * self._kv_bytes
-        attention = self._pair_bytes * pairs + repeated
-        if not torch.is_grad_enabled():
-            return self.demand.without_gradients(scale, defers_logits, attention)
-        # All layers share the flags, but each one without a checkpoint saves its own bias and K/V.
-        masks = pairs + whole.saved_attentions * (_BIAS_BYTES * pairs + repeated)
-        attention += repeated - pairs  # with the gradients of K/V, and without the flags
-        return self.demand.with_gradients(scale, 1, defers_logits, attention, masks)
-
-    def bytes_of_turn(self, tokens: float, samples: int, ranks: int) -> float:
-        """Counts K/V of all tokens, which a rank may receive."""
-        assert self.demand
-        scale = self._scale(tokens, samples)
-        return self.demand.with_gradients(scale, ranks, True, tokens * self._kv_bytes)
+    def is_ambiguous(self, sizes: Sizes) -> bool:
+        return self._counts.is_ambiguous(sizes)
 
     def margin_of_count(self, footprint: Footprint, sizes: Sizes, ranks: int) -> float:
         """Returns the temporary bytes that any turn may need above its counted activations."""
         tokens = self.predict(sizes)
         shards = min(tokens * self.transformer.width * FEATURE_BYTES, footprint.whole.created)
         blocks = sum(min(x.elements, x.block_rows * x.classes) for x in footprint.losses)
-        return shards / ranks + footprint.whole.keys * self._kv_bytes + LOGIT_BYTES * blocks
-
-    def _scale(self, tokens: float, samples: int) -> Scale:
-        """Later turns may have shown that the measured one had fewer tokens than it seemed."""
-        assert self.demand
-        ratio = tokens / min(self.demand.tokens, self.predict(self.demand.sizes))
-        length = max(ratio * self.demand.samples / samples, 1)
-        if self.demand.samples >= MIN_TOKENS:  # So long a first axis may be that of the tokens.
-            length = max(length, samples / self.demand.samples)
-        return Scale(ratio, length)
+        keys = footprint.whole.keys * self._attention.of_token
+        return shards / ranks + keys + LOGIT_BYTES * blocks
 
     @property
     def has_turns(self) -> bool:
@@ -256,17 +227,18 @@ class Limits:
         rows = max((size.rows for size in tensors), default=0)
         return rows if all(size.most_tokens <= rows for size in tensors) else 0
 
-    def fit(self, sizes: Sizes, samples: int, position: int, can_defer: bool) -> Fit:
-        """Decides whether a call fits whole, if necessary with its logits in blocks."""
-        tokens = self.predict(sizes)
+    def over_share(self, shape: Shape, position: int, can_defer: bool) -> WholeNeed:
+        """Returns the memory of a whole call, over that of a rank in the largest turn."""
         share = self._shares[min(position, _POSITIONS)]
-        needed = tokens * (1 + self._pair_cost * tokens / samples)
-        if not (needed <= share and self._counts.fit_in_each_part(sizes)):
-            return Fit(tokens, False)
+        if not (share and self._counts.fit_in_each_part(shape.sizes)):
+            return WholeNeed()
+        tokens = self.predict(shape.sizes)
+        layers = (
+            tokens * (1 + self._pair_cost * tokens / shape.samples) if self._pair_cost else tokens
+        )
         classes, width = self._head or (0, 1)
-        if needed + tokens * LOGIT_BYTES * classes / (FEATURE_BYTES * width) <= share:
-            return Fit(tokens, True)
-        return Fit(tokens, can_defer, can_defer)
+        logits = tokens * LOGIT_BYTES * classes / (FEATURE_BYTES * width) if classes else 0
+        return WholeNeed((layers + logits) / share, layers / share if can_defer else math.inf)
 
     def heads_in(self, module: nn.Module) -> tuple[nn.Linear, ...]:
         """Returns the layers whose logits a whole call can defer."""
@@ -292,20 +264,20 @@ def attention_kernels(module: nn.Module) -> set[str | None]:
     return {getattr(config, "_attn_implementation", None) for config in configs}
 
 
-def _bytes_of_pairs(call: SplitCall) -> Iterator[tuple[int, int]]:
-    """Yields the width of each kind of attention, and its bytes for a pair in a whole call.
+def _bytes_of_attention(call: SplitCall) -> Iterator[tuple[int, AttentionBytes]]:
+    """Yields the width of each kind of attention, and its bytes in a whole call.
 
     A split call replaces the dense masks of transformers, and attention that stores scores.
     """
     runtime = call.runtime
     kernels = attention_kernels(runtime.settings.module)
+    is_on_gpu = runtime.device.type == "cuda"
+    is_unfused = (
+        runtime.jobs.has_unfused_attention if is_on_gpu else runtime.dropout.has_other_masks
+    )
     for layer in runtime.jobs.layers:
-        if runtime.device.type == "cuda":  # PyTorch has no fused kernel for these
-            is_grouped_in_float32 = layer.dtype == torch.float32 and layer.kv_heads < layer.heads
-            is_unfused = is_grouped_in_float32 or layer.dtype == torch.float64
-        else:
-            is_unfused = runtime.dropout.has_other_masks
-        pair_bytes = _MASK_BYTES if "sdpa" in kernels else 0
+        of_pair = MASK_BYTES if "sdpa" in kernels else 0
         if is_unfused or "eager" in kernels:
-            pair_bytes = _MASK_BYTES + SCORE_BYTES * layer.heads
-        yield layer.heads * layer.dim, pair_bytes
+            of_pair = MASK_BYTES + SCORE_BYTES * layer.heads
+        of_token = layer.heads * (layer.dim + layer.value_dim) * layer.dtype.itemsize
+        yield layer.heads * layer.dim, AttentionBytes(of_pair, of_token)

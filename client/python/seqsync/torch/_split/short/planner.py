@@ -27,6 +27,7 @@ class TurnPlan(NamedTuple):
     heads: Sequence[nn.Linear]  # whose logits this rank defers in a whole call
     sizes: Sequence[tuple[int, int]]  # the FLOPs and the bytes of each rank's call
     may_fail: bool = False  # all calls run whole, but one may then need a turn
+    only_measures: bool = False  # The call begins again after a forward pass.
 
 
 def cost_of_turn(transformer: AssumedTransformer, tokens: float, samples: int, size: int) -> Cost:

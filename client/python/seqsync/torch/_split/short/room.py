@@ -25,8 +25,10 @@ def free_bytes(device: torch.device) -> float:
     if device.type != "cuda":
         return _free_on_host()
     unused, total = torch.cuda.mem_get_info(device)
+    if torch.cuda.get_device_properties(device).is_integrated:  # CUDA counts the page cache as used
+        unused = _available_on_host()
     fraction_of = getattr(torch.cuda, "get_per_process_memory_fraction", None)  # since PyTorch 2.6
-    allowed = total * (fraction_of(device) if fraction_of else 1.0)
+    allowed = total * min(fraction_of(device) if fraction_of else 1, 1)  # cudaMallocAsync has more
     usable = min(unused + allocator_bytes(device, "reserved"), allowed)
     step = allowed / _STEPS
     return float((usable - allocator_bytes(device, "allocated")) // step * step)
@@ -34,10 +36,13 @@ def free_bytes(device: torch.device) -> float:
 
 def _free_on_host() -> float:
     """Returns half of this rank's share, since the kernel kills a process in place of an error."""
-    available = 1024 * _number_in(Path("/proc/meminfo"), "MemAvailable:")
-    in_cgroups = free_in_cgroups(_CGROUPS, Path("/proc/self/cgroup").read_text())
-    share = min([available, *in_cgroups]) / _run_job.local_ranks()
+    share = _available_on_host() / _run_job.local_ranks()
     return 2.0 ** math.floor(math.log2(max(share / 2, 1)))
+
+
+def _available_on_host() -> int:
+    available = 1024 * _number_in(Path("/proc/meminfo"), "MemAvailable:")
+    return min([available, *free_in_cgroups(_CGROUPS, Path("/proc/self/cgroup").read_text())])
 
 
 def free_in_cgroups(root: Path, memberships: str) -> Iterator[int]:

@@ -18,8 +18,8 @@ from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._sharded.call import MIN_TOKENS
+from seqsync.torch._split.decision.fitting import PROMPT_TOKENS
 
-PROMPT_TOKENS = 1024  # of a sample; the text encoder of a diffusion model gets no more
 _PROPORTIONAL = 1.1  # the most that tokens per element may vary, as strides and padding round
 _LARGE_PICKLE = 1 << 16  # bytes, which may then be the frames of a clip
 _PICKLE = "(all that is no tensor)"
@@ -45,14 +45,31 @@ def sizes_of(inputs: Inputs, pickled_bytes: int) -> Sizes:
     return sizes
 
 
-def flags_of(inputs: Inputs) -> frozenset[tuple[str, bool]]:
-    """Returns the arguments that are given, and which are False. Both may choose other layers."""
-    return frozenset((name, x is False) for name, x in inputs.items() if x is not None)
+class Shape(NamedTuple):
+    """Holds all that the arguments of a call show of its memory."""
 
+    sizes: Sizes
+    samples: int  # the fewest that the shapes allow, with which attention has the most work
+    integers: dict[str, int]  # the positive ones, such as `logits_to_keep`
+    flags: frozenset[tuple[str, bool]]  # which are given, and which are off; both may choose layers
 
-def samples_in(inputs: Inputs) -> int:
-    """Returns the fewest samples that the shapes allow, with which attention has the most work."""
-    return min((len(x) for x in tensors_of(inputs).values() if x.ndim > 1), default=1) or 1
+    @classmethod
+    def of(cls, inputs: Inputs, pickled_bytes: int) -> Shape:
+        samples = min((len(x) for x in tensors_of(inputs).values() if x.ndim > 1), default=1)
+        integers = {name: x for name, x in inputs.items() if type(x) is int and x > 0}
+        given = {name: x for name, x in inputs.items() if x is not None}
+        flags = frozenset((name, isinstance(x, int) and x <= 0) for name, x in given.items())
+        return cls(sizes_of(inputs, pickled_bytes), samples or 1, integers, flags)
+
+    def growth_over(self, earlier: Shape) -> float:
+        """Returns the largest ratio of a long input or an integer, with which memory may grow.
+
+        A long text beside a short video has few tokens, and may still need the most memory.
+        """
+        new = {name: x.elements for name, x in self.sizes.items() if x.rows > PROMPT_TOKENS}
+        old = {name: x.elements for name, x in earlier.sizes.items()} | earlier.integers
+        sizes = (new | self.integers).items()
+        return max((x / old[name] if name in old else math.inf for name, x in sizes), default=0)
 
 
 def is_longer_than_prompt(inputs: Inputs) -> bool:
@@ -134,15 +151,6 @@ class TokenCounts:
                 if size.elements * self._ranks > seen.most_elements:
                     return False
         return True
-
-    def growth_of_parts(self, sizes: Sizes, earlier: Sizes) -> float:
-        """Returns the most that a long input has grown, or 0 if the model has only one part."""
-        growth = 0.0
-        for name, size in sizes.items() if self._ranks else ():
-            if size.rows > PROMPT_TOKENS:
-                ratio = size.elements / earlier[name].elements if name in earlier else math.inf
-                growth = max(growth, ratio)
-        return growth
 
     def is_ambiguous(self, sizes: Sizes) -> bool:
         """Returns whether two inputs predict very different tokens. One more turn settles that.

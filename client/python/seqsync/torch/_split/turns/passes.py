@@ -22,7 +22,7 @@ from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.gpu.cudnn_plans import Choices
-from seqsync.torch._core.runtime import History
+from seqsync.torch._core.runtime import History, TurnOptions
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.batch_loop.adapter import naming_owner
@@ -30,7 +30,7 @@ from seqsync.torch._models.hooks import count_hooks
 from seqsync.torch._models.record import RecordedCall
 from seqsync.torch._models.sending import contents, own_device
 from seqsync.torch._models.sending.packing import Packed, SentLate, broadcast, pack
-from seqsync.torch._models.sending.snapshot import Edits, View
+from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import RunningTurn
 from seqsync.torch._sharded.interop import checkpoints, new_memory
@@ -49,13 +49,19 @@ from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.short import room
-from seqsync.torch._split.short.tokens import flags_of, samples_in, sizes_of
+from seqsync.torch._split.short.tokens import Shape
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers, LateWrite
 from seqsync.torch._split.state.operands import Operands
 from seqsync.torch._split.state.present import Changes, objects_in
 from seqsync.torch._split.state.turn_state import TurnState
 from seqsync.torch._split.turns import derivatives, writes
-from seqsync.torch._split.turns.request import Derivative, Request, containers_in, objects_of
+from seqsync.torch._split.turns.request import (
+    Derivative,
+    Learning,
+    Request,
+    containers_in,
+    objects_of,
+)
 from seqsync.torch._split.turns.threads import default_dtype, uncounted
 
 _CHECKED_PASSES = 8  # so many first backward passes of a model have their operands compared
@@ -157,10 +163,10 @@ class Passes:
             request.module,
             self._model.line,
             self.is_split,
-            request.needs_padding,
+            request.options.needs_padding,
             request.is_unknown,
             request.needs_plain_masks,
-            request.may_observe_logits,
+            request.hints.may_observe_logits,
         )
         stack.enter_context(self._state.running_pass(phase, turn))
         stack.enter_context(naming_owner(self._runtime.group, self.owner))
@@ -183,10 +189,10 @@ class Passes:
     def _restore_model_of_call(self, stack: contextlib.ExitStack, phase: Phase) -> None:
         """Gives all ranks the same weights and wrappers, whether their call has returned or not."""
         request = self._request
-        stack.enter_context(request.trainable_as_at_call())
-        stack.enter_context(patched(self._runtime.weights, "unused", request.unused))
-        if request.fsdp1_call:
-            stack.enter_context(request.fsdp1_call.running(self, phase is Phase.FORWARD))
+        stack.enter_context(request.weights.as_at_call())
+        stack.enter_context(patched(self._runtime, "turn", TurnOptions(request.weights.unused)))
+        if request.options.fsdp1_call:
+            stack.enter_context(request.options.fsdp1_call.running(self, phase is Phase.FORWARD))
         stack.enter_context(compat.outside_ddp())
 
     def _put_weights_in_place(self) -> None:
@@ -218,7 +224,7 @@ class Passes:
         """
         present = self._runtime.history
         stack = contextlib.ExitStack()
-        stack.enter_context(self._runtime.cudnn_plans.sharing(self._kernels))
+        stack.enter_context(patched(self._runtime.cudnn_plans, "shared", self._kernels))
         if self._history is None:
             self._history = present
             return stack
@@ -230,52 +236,59 @@ class Passes:
     def _receive(self) -> list[Packed]:
         return self._request.receive(self.owner, self._transfers.stand_in)
 
-    def _call(self, inputs: Inputs, pickled_bytes: int) -> object:
+    def _call(self, inputs: Inputs, arguments: Packed) -> object:
         """Runs the model, and notes the tokens and the memory of such inputs."""
         request = self._request
         adapter = self._model.adapter
         assert adapter
-        sizes = sizes_of(inputs, pickled_bytes)
+        shape = Shape.of(inputs, len(arguments.data))
         earlier = weakref.ref(adapter.latest) if adapter.latest else lambda: None
-        limits = request.limits
-        samples = samples_in(inputs)
-        if limits:
-            limits.select((request.kind, flags_of(inputs)))
-        is_measured = limits is not None and limits.is_worth_measuring(sizes)
+        learning = request.options.learning
+        is_measured = learning is not None and learning.nearest(shape).is_worth_measuring
         allocated = room.allocator_bytes(request.stream_device, "allocated") if is_measured else 0
         self._peak = None
         trains_on_gpu = request.has_gradients and request.stream_device.type == "cuda"
-        if limits and trains_on_gpu and (is_measured or adapter.record.is_measured_step):
-            self._peak = peak.PeakCheck(adapter.record, request.stream_device, limits, sizes)
-        with (
-            patched(self._runtime.weights, "are_compared", request.has_compared_weights),
-            patched(self._runtime.parameters, "turns", self._group.size),
-            patched(adapter.record, "must_measure", is_measured),
-            new_memory.zeroed(has_tiles=bool(self._runtime.tile_tokens)),
-        ):
+        if learning and trains_on_gpu and (is_measured or adapter.record.is_measured_step):
+            device = request.stream_device
+            self._peak = peak.PeakCheck(adapter.record, device, learning.limits, shape.sizes)
+        options = TurnOptions(
+            unused=request.weights.unused,
+            are_weights_compared=request.weights.are_compared,
+            turns=self._group.size,
+            must_measure=is_measured,
+            received={id(x): (i, compat.write_count(x)) for i, x in enumerate(arguments.tensors)},
+        )
+        has_tiles = bool(self._runtime.tile_tokens)
+        with patched(self._runtime, "turn", options), new_memory.zeroed(has_tiles):
             value = request.method(inputs)
         call = adapter.latest
         if call is None or call is earlier():
             return value
-        request.has_compared_weights = not request.frozen.differ
-        if limits is None:
-            return value
+        request.weights.are_compared = not request.frozen.differ
+        if learning and isinstance(call, RecordedCall):
+            self._learn(learning, shape, call, allocated if is_measured else None)
+        return value
+
+    def _learn(
+        self, learning: Learning, shape: Shape, call: RecordedCall, allocated: int | None
+    ) -> None:
+        """If the `call` was measured, so many bytes were `allocated` before it."""
+        request = self._request
+        limits = learning.limits
         ranks = self._model.runtime.group.size
-        limits.add(sizes, call, request.position, not request.needs_padding, ranks)
-        if self._peak and isinstance(call, RecordedCall):
+        limits.add(shape.sizes, call, learning.position, not request.options.needs_padding, ranks)
+        if self._peak:
             self._peak.after_forward(call)
-        if is_measured and isinstance(call, RecordedCall):
-            allocated = room.allocator_bytes(request.stream_device, "allocated") - allocated
-            limits.add_memory(sizes, samples, call, allocated)
-            if self._model.run.is_auto and not limits.demand:
+        if allocated is not None:
+            kept = room.allocator_bytes(request.stream_device, "allocated") - allocated
+            if not limits.add_memory(learning.kind, shape, call, kept) and self._model.run.is_auto:
                 name = type(request.module).__name__
                 self._model.run.report(
                     f"cannot count the activations of {name}, and so splits all but its short "
                     "batches; set SEQSYNC_SPLIT_ABOVE to the tokens that fit one rank"
                 )
         if self.is_own and request.has_gradients:
-            self._model.short_calls.own_turn = limits, limits.predict(sizes)
-        return value
+            self._model.short_calls.own_turn = learning.nearest(shape)
 
     def _forward(self) -> ForwardResult:
         """Calls the model with the owner's arguments and state, and keeps the graph."""
@@ -292,25 +305,24 @@ class Passes:
         random_states, lent = state.unpack()
         view, further = request.state.view_of(lent, self.is_own, device)
         further |= objects_of(inputs)
-        watch = _Copies(containers_in(further), arguments.tensors)
+        received = StateSnapshot(containers_in(further))
+        counts = list(map(compat.write_count, arguments.tensors))
         borrowed = self._borrowed(state.tensors)
 
         log = OperandLog()
         with request.state.installed(view) as (end, edits), operand_log.recording(log):
             streams.set_states(device, random_states)
-            sent = {id(x): (i, compat.write_count(x)) for i, x in enumerate(arguments.tensors)}
-            with patched(self._model.adapter, "received", sent), self._in_lockstep():
-                value = self._call(inputs, len(arguments.data))
+            with self._in_lockstep():
+                value = self._call(inputs, arguments)
             random_states = streams.get_states(device)
         late_writes = borrowed.changes()
-        edits |= watch.edits()
+        edits |= received.edits({}, received.changes())
         further |= objects_in(edits, "new", request.state)
         turn_state = TurnState(request.state, end, further, device)
         replace_cache = self.replace_cache if _drops_cache(request.module, inputs) else None
         given = [*arguments.tensors, *state.tensors]
-        results = Results(
-            self._group, value, edits, given, watch.written(), replace_cache, self.owner
-        )
+        written = [i for i, x in enumerate(arguments.tensors) if compat.write_count(x) != counts[i]]
+        results = Results(self._group, value, edits, given, written, replace_cache, self.owner)
         self._check_results(results, value)
         del value
         watched = results.watched
@@ -348,7 +360,7 @@ class Passes:
     def _may_read_alone(self) -> bool:
         """Returns whether the model may run code on only some ranks, such as a hook."""
         hooks = count_hooks(self._request.module, with_parameters=False)
-        return self._request.may_read_alone or bool(self._group.compare(hooks=hooks))
+        return self._request.hints.may_read_alone or bool(self._group.compare(hooks=hooks))
 
     def _end_log(self, log: OperandLog, results: Results) -> None:
         request = self._request
@@ -356,7 +368,7 @@ class Passes:
         common += results.large.samples(results.tensors)
         log.add_outputs(type(request.module).__name__, common, self._model.line)
         # A whole pass logs no operators, so its owner goes by the turns.
-        if (self.is_own or request.runs_whole) and self._first is None:
+        if (self.is_own or request.options.runs_whole) and self._first is None:
             self._note_unused_weights(log)
         self._model.has_large_attributes |= results.has_large_attributes
         self._model.has_backward_code |= log.has_tensor_hooks or log.has_functions
@@ -415,7 +427,7 @@ class Passes:
         request = self._request
         call = self._model.adapter and self._model.adapter.latest
         if call and log.weights and not call.graphs:  # a compiled graph logs nothing
-            request.unused |= request.state.weights.keep_only(log.weights)
+            request.weights.unused |= request.state.weights.keep_only(log.weights)
 
     @contextlib.contextmanager
     def _in_derivative(
@@ -685,7 +697,9 @@ class Passes:
         weights = self._model.weights.leaves()
         if self._request.module not in self._model.layers:
             return weights
-        return [p for p in weights if not (p.requires_grad and id(p) in self._request.unused)]
+        return [
+            p for p in weights if not (p.requires_grad and id(p) in self._request.weights.unused)
+        ]
 
     def _scaled(self, grads: Grads, graph: Graph) -> Grads:
         """Gives a shard the group's size times its gradient, as a gather's backward pass does.
@@ -735,7 +749,8 @@ class Passes:
             reducer.backward(loss, is_last)
             return
         weights = self._model.weights.leaves()
-        if call := self._request.fsdp1_call:  # the script's graph selects among the root's weights
+        # The script's graph selects among the root's weights.
+        if call := self._request.options.fsdp1_call:
             leaves = [*leaves, *call.trainable()]
         torch.autograd.backward(loss, inputs=[*leaves, *(weights[i] for i in only)])
 
@@ -764,26 +779,6 @@ class Passes:
             target = request.argument_objects.get(path, request.present.target(path))
             if target is not None:
                 contents.apply(target, edit)
-
-
-class _Copies:
-    """Tells what a pass has done to the containers and tensors that it has received."""
-
-    def __init__(self, containers: dict[str, Any], tensors: Sequence[Tensor]) -> None:
-        self._containers = containers
-        self._contents = {path: contents.read(x) for path, x in containers.items()}
-        self._tensors = tensors
-        self._writes = list(map(compat.write_count, tensors))
-
-    def edits(self) -> Edits:
-        return {
-            path: contents.ordered_edit_between(self._contents[path], contents.read(x))
-            for path, x in self._containers.items()
-            if not contents.holds(x, self._contents[path])
-        }
-
-    def written(self) -> list[int]:
-        return [i for i, x in enumerate(self._tensors) if compat.write_count(x) != self._writes[i]]
 
 
 def _counting_writes() -> contextlib.AbstractContextManager[object]:

@@ -33,6 +33,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Between, EarlyGradients, Grads
 from seqsync.torch._split.backward.parking import ParkedGradients, drop_gradients
+from seqsync.torch._split.decision.reasons import Reason, Why
 from seqsync.torch._split.model import failures
 from seqsync.torch._split.model.meetings import Meeting
 from seqsync.torch._split.model.watched import WatchedModel
@@ -47,11 +48,11 @@ from seqsync.torch._split.turns.passes import ForwardResult, Passes
 from seqsync.torch._split.turns.request import Derivative, Request
 from seqsync.torch._split.turns.whole_passes import WholePasses, late_cache, plan_for_one_rank
 from seqsync.torch._split.waiting import holding
-from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
+from seqsync.torch._split.waiting.obstacles import ObstacleError
 
 
 class NeedsAllBatches(Exception):  # noqa: N818
-    """Says that the first turn has run a collective or a log, so the call must run unsplit."""
+    """Says that the first turn has run a collective or a log. Its argument is a `Why`."""
 
 
 class Wish(NamedTuple):
@@ -94,9 +95,9 @@ class CallInTurns:
         self.sums_on_owner = sums_on_owner
         self.is_in_smaller_group = request.runtime is not model.runtime
         self.is_of_wrapper = False  # the script has called DeepSpeed's engine, and not a part of it
-        self.anchor = torch.empty(0, device=request.device, requires_grad=True)
-        if request.fsdp1_call:
-            self.anchor = request.fsdp1_call.linked(self.anchor)
+        self.anchor = torch.empty(0, device=request.runtime.device, requires_grad=True)
+        if request.options.fsdp1_call:
+            self.anchor = request.options.fsdp1_call.linked(self.anchor)
         self.wish: Wish | None = None
         self._request = request
         self._number = number
@@ -143,7 +144,7 @@ class CallInTurns:
         self._own_streams = streams.get_states(request.stream_device)
         try:
             yield
-        except (NeedsAllBatches, failures.OtherBatchFailed):
+        except (NeedsAllBatches, failures.BeginAgain):
             self.state.move_to(Phase.NEW)
             raise
         except BaseException as error:
@@ -217,6 +218,8 @@ class CallInTurns:
         if errors:
             self._raise_on_owners(errors)
         with self._computing():
+            if self.plan.only_measures:
+                self._end_measurement()
             while self._is_relayed and not self._due[-1].is_own and self._vote():
                 self._on_worker(self._serve, [], None, False)
                 self._advance()
@@ -226,6 +229,15 @@ class CallInTurns:
             self.model.changing[self._request.module] = self._request.state.changing()
             return None, False
         return self._give_to_script()
+
+    def _end_measurement(self) -> NoReturn:
+        """Drops the forward pass, which no script has seen, so that the ranks decide again."""
+        self._outcome = None
+        self._on_worker(self._due.pop().drop_graph)
+        self.state.is_measured = True
+        assert self.model.adapter
+        self.model.adapter.record.end_own()  # which gets no loss
+        raise failures.BeginAgain
 
     def _run_offered(self) -> dict[int, OutOfMemoryError]:
         """Runs `_start` and all checks, while a failure can still let the call run whole."""
@@ -268,7 +280,7 @@ class CallInTurns:
         """Runs the next forward pass. A replay takes them backwards, to keep the first graph."""
         if self._due:
             self._on_worker(self._due[-1].drop_graph)
-            heap.trim(self._request.device)
+            heap.trim(self._request.runtime.device)
         is_first = len(self._unstarted) == len(self._turns)
         turn = self._latest = self._unstarted.pop(0 if self._is_relayed else -1)
         self._due.append(turn)
@@ -286,12 +298,12 @@ class CallInTurns:
         if not self._is_relayed:
             turn.settle()
 
-    def _give_up(self, text: str, is_first: bool) -> None:
+    def _give_up(self, why: Why, is_first: bool) -> None:
         """Ends the turns at an obstacle. After the first turn, the call cannot start again."""
         if not is_first or self._request.is_derivative:
-            raise holding.too_late(text)
+            raise holding.too_late(why)
         self._on_worker(functools.partial(self._due.pop().drop_graph, is_checked=False))
-        raise NeedsAllBatches(text)
+        raise NeedsAllBatches(why)
 
     def _finish_forward_passes(self) -> None:
         while self._unstarted and not self._is_relayed:
@@ -379,7 +391,7 @@ class CallInTurns:
         self.state.rewind = self._outcome = None
         while self._due:
             self._due.pop().drop_graph()
-        raise failures.OtherBatchFailed(text)
+        raise failures.BeginAgain(text)
 
     def _raise_on_owners(self, errors: dict[int, OutOfMemoryError]) -> NoReturn:
         """Raises this rank's own error, or else has its call begin again."""
@@ -388,10 +400,10 @@ class CallInTurns:
         self.state.move_to(Phase.NEW)
         try:
             if rank in errors and self._request.is_unknown and self.model.failures.can_restart():
-                raise ObstacleError(failures.SHORT_OF_MEMORY, Inside.NOTHING)
+                raise ObstacleError(Reason.SHORT_OF_MEMORY)
             if rank in errors:
                 raise errors[rank]
-            raise failures.OtherBatchFailed(*errors.popitem()[1].args)
+            raise failures.BeginAgain(*errors.popitem()[1].args)
         finally:
             errors.clear()  # or they would form a cycle with their tracebacks
 
@@ -466,7 +478,7 @@ class CallInTurns:
                     "and backward(), and others do not; do that on all ranks, or before the call"
                 )
         self._early.expected = None
-        fsdp1_call = self._request.fsdp1_call
+        fsdp1_call = self._request.options.fsdp1_call
         can_hide = fsdp1_call is None or fsdp1_call.has_ordinary_gradients
         if self._between is Between.CHANGES or (self._between is Between.CLEARS and not can_hide):
             self._release(f"a use of the gradients after the call at {self.model.line}")
@@ -493,8 +505,8 @@ class CallInTurns:
     def _accumulate(self, grads: Grads, wish: Wish) -> Grads:
         if self.state.offer is None:
             self.model.replays.holds.end()
-        elif self.state.offer.kind:
-            self.model.trained_anyway.add(self.state.offer.kind)
+        elif self.state.offer.on_backward:
+            self.state.offer.on_backward()
         if self.state.phase is not Phase.HOLDING and phases.of_process(Phase.HOLDING):
             holding.release("the backward pass of another call")
         wish.unfinished.discard(self)
@@ -573,7 +585,7 @@ class CallInTurns:
                 self._request.runtime.group.numbers(0)  # as in `_run_offered`
                 return None
             except Exception as error:
-                obstacle = failures.restart(self.state, error)
+                obstacle = self.model.failures.restart(self.state, error)
                 if obstacle is None:
                     raise
             finally:
@@ -595,7 +607,7 @@ class CallInTurns:
             self._script_tensors.repeat(writes, self._line)
         del outcome  # whose tensors may have shards
         turn.free_shards()
-        heap.trim(self._request.device)
+        heap.trim(self._request.runtime.device)
         if self._unstarted and (not self.model.has_repeated or self._must_check_queue(turn)):
             self._repeat_once(turn)
         turn.changes = None
@@ -609,7 +621,7 @@ class CallInTurns:
         if has_groups and self.model.communicates:  # another group may have no queue
             return False
         is_square = math.isqrt(self._number) ** 2 == self._number
-        return self._request.has_queue and is_square and turn is self._turns[0]
+        return self._request.hints.has_queue and is_square and turn is self._turns[0]
 
     def _repeat_once(self, turn: Passes) -> None:
         """Repeats one forward pass, as a check.
@@ -618,7 +630,7 @@ class CallInTurns:
         """
         turn.forward(self._request.surroundings.for_repeat().run_unobserved)
         turn.drop_graph(runs_backward=True)
-        heap.trim(self._request.device)
+        heap.trim(self._request.runtime.device)
 
     def _accumulate_with_graph(self, grads: Grads, wish: Wish) -> Grads:
         """Serves `backward(create_graph=True)`, which only an offered call can do."""

@@ -8,7 +8,7 @@ import io
 import sys
 import types
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -28,7 +28,8 @@ from seqsync.torch._split.backward.reducers import FsdpOptions
 from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import OfferTerms
-from seqsync.torch._split.short.limits import Limits
+from seqsync.torch._split.short.limits import Limits, Nearest
+from seqsync.torch._split.short.tokens import Shape
 from seqsync.torch._split.state import present
 from seqsync.torch._split.state.frozen import FrozenWeights
 from seqsync.torch._split.state.large.lending import LargeCache
@@ -93,6 +94,68 @@ def containers_in(objects: dict[str, Any]) -> dict[str, Any]:
     return {path: x for path, x in objects.items() if not contents.is_opaque(x)}
 
 
+class Learning(NamedTuple):
+    """Says where the turns of a call note their tokens and their memory. See `Limits`."""
+
+    limits: Limits
+    kind: object
+    position: int
+
+    def nearest(self, shape: Shape) -> Nearest:
+        return self.limits.nearest(self.kind, shape, self.limits.predict(shape.sizes))
+
+
+class CallOptions(NamedTuple):
+    """Holds all that the turns need to know of a call, besides its arguments and its state."""
+
+    offer: OfferTerms | None
+    needs_padding: bool  # unless the script is known to read only the loss
+    runs_whole: bool  # on this rank, beside the turns of others
+    learning: Learning | None
+    changing: set[str] | None  # see `SavedState`
+    cache: LargeCache  # likewise
+    fsdp1_call: Fsdp1Call | None
+    weight_hooks: Sequence[object]  # which run in the turns, and so need the owner's variables too
+
+
+class SearchHints(NamedTuple):
+    """Says what any rank has found in the model. Each takes a costlier way to the same results."""
+
+    has_queue: bool
+    shares_containers: bool
+    may_read_alone: bool
+    may_observe_logits: bool
+    has_other_hooks: bool  # than some rank
+
+
+class CallWeights:
+    """Holds the weights that a call can reach, with their `requires_grad` at that time."""
+
+    def __init__(self, modules: Iterable[nn.Module], model: nn.Module) -> None:
+        parameters = tree.tensors_in(tree.parameter_tables(modules))
+        self._flags = [(p, p.requires_grad) for p in parameters if p.is_leaf]
+        self.all = [p for p, _ in self._flags]
+        self.trainable = [p for p, is_trainable in self._flags if is_trainable]
+        # Beside a backbone, the model may have an average of it, which the script updates.
+        self.unused = set(map(id, tree.parameters(model))) - set(map(id, self.all))
+        self.are_compared = False  # in a turn; `SavedState.weights` notices later changes
+
+    @contextlib.contextmanager
+    def as_at_call(self) -> Iterator[None]:
+        """Gives each weight the `requires_grad` that it had at the call, inside the block.
+
+        A GAN freezes and thaws its networks between a call and its backward pass.
+        """
+        changed = [(p, flag) for p, flag in self._flags if p.requires_grad != flag]
+        for p, flag in changed:
+            p.requires_grad_(flag)
+        try:
+            yield
+        finally:
+            for p, flag in changed:
+                p.requires_grad_(not flag)
+
+
 class Request:
     """Saves all that this rank's call depends on. Creating it is collective.
 
@@ -102,11 +165,7 @@ class Request:
         method: Calls it.
         inputs: The script's arguments.
         arguments: The result of `pack_arguments`.
-        changing: See `SavedState`.
-        cache: Likewise.
-        offer: The terms of an offered call.
-        fsdp1_call: What its turns need, if the call is inside FSDP1.
-        weight_hooks: Those that run in the turns, and so need the owner's variables too.
+        options: All else.
     """
 
     def __init__(
@@ -116,52 +175,42 @@ class Request:
         method: Method,
         inputs: Inputs,
         arguments: Packed,
-        changing: set[str] | None,
-        cache: LargeCache,
-        offer: OfferTerms | None,
-        fsdp1_call: Fsdp1Call | None,
-        weight_hooks: Sequence[object],
+        options: CallOptions,
     ) -> None:
-        if fsdp1_call:  # which replaces weights
+        if options.fsdp1_call:  # which replaces weights
             tree.forget()
         present.before_call()
+        offer = options.offer
         self.runtime = runtime
         self.module = module
         self.method = method
+        self.options = options
         self.has_gradients = torch.is_grad_enabled()
-        self.needs_padding = True  # unless the script is known to read only the loss
-        self.limits: Limits | None = None  # which learn the tokens of its turns
-        self.has_compared_weights = False  # in a turn; `state.weights` notices later changes
         self.has_run = False  # this rank's own forward pass has begun once
         self.may_fill_arguments = False  # with a hook, in this rank's own backward pass
-        self.runs_whole = False  # on this rank, beside the turns of others
         self.inner_outputs = InnerOutputs()  # once the script has them
-        self.position = 0  # see `Limits`
-        self.kind: object = None  # for `Limits.select`, together with the owner's flags
-        self.device = runtime.device
-        self.stream_device = streams.device_of(self.device)
+        self.stream_device = streams.device_of(runtime.device)
         self.surroundings = Surroundings(self.stream_device)
-        self.fsdp1_call = fsdp1_call
-        self.fsdp_options = FsdpOptions(module, fsdp1_call)
+        self.fsdp_options = FsdpOptions(module, options.fsdp1_call)
         self._kept = kept_on_rank(arguments)
-        reach = self._search([*self._kept, *weight_hooks])
+        reach, self.hints = self._search([*self._kept, *options.weight_hooks])
         self.modules = reach.modules
-        parameters = tree.tensors_in(tree.parameter_tables(reach.modules))
-        self._trainable = [(p, p.requires_grad) for p in parameters if p.is_leaf]
-        # Beside a backbone, the model may have an average of it, which the script updates.
-        self.unused = set(map(id, tree.parameters(runtime.settings.module)))
-        self.unused -= {id(p) for p, _ in self._trainable}
+        self.weights = CallWeights(reach.modules, runtime.settings.module)
         # Nothing is known of the purpose of such a call, so it gets the strictest checks.
         self.is_unknown = offer is not None and not offer.is_in_trainer
         self.needs_plain_masks = offer is not None and self._may_repeat_whole(offer)
         if self.is_unknown and reach.outlet:
             raise UnsupportedError(f"it may write to a {reach.outlet}, once in each turn")
-        self.state = SavedState(reach, changing, cache, self.is_unknown and not self.has_gradients)
-        self.present = present.Present(self.state, self.stream_device, self._has_common_hooks)
+        self.state = SavedState(
+            reach, options.changing, options.cache, self.is_unknown and not self.has_gradients
+        )
+        self.present = present.Present(
+            self.state, self.stream_device, not self.hints.has_other_hooks
+        )
         # Ranks may validate different weights, as before DDP has given them those of rank 0.
         lends_all = not self.has_gradients
         self.frozen = FrozenWeights(
-            runtime, self.unused, lends_all, self.is_unknown, reach.wait_for_threads
+            runtime, self.weights.unused, lends_all, self.is_unknown, reach.wait_for_threads
         )
         lent = self.state.to_lend(runtime.group, self.stream_device)
         self._streams = streams.get_states(self.stream_device)
@@ -175,7 +224,7 @@ class Request:
         self.differentiable: list[Tensor | None] = list(_differentiable(self._parts))
         self.differentiable_arguments = len(_differentiable([arguments]))
 
-    def _search(self, others: Sequence[object]) -> Reach:
+    def _search(self, others: Sequence[object]) -> tuple[Reach, SearchHints]:
         """Finds the state of the call, with the same large containers on all ranks. Collective."""
         group = self.runtime.group
         reach = Reach(self.module, others)
@@ -185,18 +234,16 @@ class Request:
                 f"stops at {shown(reach.unvisited)[:200]}; keep those outside the model",
                 key="too many objects",
             )
-        # Each chooses a costlier route to the same results. A use that they miss raises an error.
-        hints = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
+        # A use that these two miss raises an error.
+        uses = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
         # Any refusal must follow this exchange: only then can all ranks begin the call again.
         digest = zlib.crc32(repr(reach.shapes).encode())
         hooks = zlib.crc32(repr(reach.hook_counts).encode())
-        by_rank = group.numbers(digest, hooks, reach.has_queue, bool(reach.shared), *hints)
-        shapes, all_hooks, have_queues, *all_hints = zip(*by_rank, strict=True)
-        self._has_common_hooks = len(set(all_hooks)) == 1
-        self.has_queue = any(have_queues)
-        self.shares_containers, self.may_read_alone, self.may_observe_logits = map(any, all_hints)
+        by_rank = group.numbers(digest, hooks, reach.has_queue, bool(reach.shared), *uses)
+        shapes, all_hooks, *flags = zip(*by_rank, strict=True)
+        hints = SearchHints._make([*map(any, flags), len(set(all_hooks)) > 1])
         if len(set(shapes)) == 1:
-            return reach
+            return reach, hints
         # A pass may run the methods of objects that only another rank has.
         names = group.objects({f"{x.__module__}:{x.__qualname__}" for x in reach.classes})
         classes = list(map(_class_named, sorted(set.union(*names) - set.intersection(*names))))
@@ -210,7 +257,7 @@ class Request:
         if outer := snapshot.differing(group, reach.shapes) - paths - reach.large.keys():
             reach = Reach(self.module, others, paths | outer)
         reach.outlet = outlet
-        return reach
+        return reach, hints
 
     def _may_repeat_whole(self, offer: OfferTerms) -> bool:
         """Returns whether a checkpoint, or one rank's backward pass, may repeat the call."""
@@ -226,17 +273,10 @@ class Request:
 
     @property
     def has_float16(self) -> bool:
-        if self.fsdp1_call and self.fsdp1_call.has_float16:
+        if self.options.fsdp1_call and self.options.fsdp1_call.has_float16:
             return True
-        return self.surroundings.has_float16 or any(
-            p.dtype == torch.float16 for p, _ in self._trainable
-        )
-
-    def weights(self) -> list[Tensor]:
-        return [p for p, _ in self._trainable]
-
-    def trainable(self) -> list[Tensor]:
-        return [p for p, is_trainable in self._trainable if is_trainable]
+        dtypes = (p.dtype for p in self.weights.all)
+        return self.surroundings.has_float16 or torch.float16 in dtypes
 
     def advanced(self, states: list[Any]) -> list[Any]:
         """Returns the random `states` after the call, with None for each stream that it left alone.
@@ -290,21 +330,6 @@ class Request:
         self.argument_tensors = []
         kept = containers_in(self.argument_objects) if self.may_fill_arguments else {}
         self.argument_objects = kept
-
-    @contextlib.contextmanager
-    def trainable_as_at_call(self) -> Iterator[None]:
-        """Gives each weight the `requires_grad` that it had at the call, inside the block.
-
-        A GAN freezes and thaws its networks between a call and its backward pass.
-        """
-        changed = [(p, flag) for p, flag in self._trainable if p.requires_grad != flag]
-        for p, flag in changed:
-            p.requires_grad_(flag)
-        try:
-            yield
-        finally:
-            for p, flag in changed:
-                p.requires_grad_(not flag)
 
 
 def _class_named(name: str) -> object:

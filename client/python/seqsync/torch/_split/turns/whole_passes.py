@@ -107,7 +107,7 @@ class WholePasses(Passes):
         BorrowedTensors([x for part in parts for x in part.tensors]).receive_all()
         return parts
 
-    def _call(self, inputs: dict[str, Any], pickled_bytes: int) -> object:
+    def _call(self, inputs: dict[str, Any], arguments: Packed) -> object:
         with head.deferring(self._heads):
             return self._request.method(inputs)
 

@@ -22,16 +22,16 @@ import tempfile
 import traceback
 from collections.abc import Iterator
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
 from seqsync import _packages, _patches
-from seqsync._packages import with_script_line
+from seqsync._packages import is_of_seqsync, with_script_line
 from seqsync._patching import calling_first
 from seqsync.torch._internals import private_names
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
 from seqsync.torch._split import phases
+from seqsync.torch._split.decision.reasons import Reason, Why
 from seqsync.torch._split.waiting.obstacles import StoppedTurn
 
 _COMPILERS = "torch._dynamo", "torch._functorch", "torch._inductor", "torch.utils.cpp_ext", "triton"
@@ -95,10 +95,9 @@ def _stop(only_appends: bool, mode: str, file: Any = None) -> None:
         return
     call = phases.of_thread(phases.Phase.FORWARD)
     if call and call.rewind and not _is_for_a_cache(file):
-        call.obstacle = (
-            f"{with_script_line(source_line())} writes a file, and would do so in each turn"
-        )
-        raise StoppedTurn(call.obstacle)
+        text = f"{with_script_line(source_line())} writes a file, and would do so in each turn"
+        call.obstacle = Why(Reason.UNSUPPORTED, text)
+        raise StoppedTurn(text)
 
 
 def _is_in_scratch_folder(file: Any) -> bool:
@@ -114,8 +113,8 @@ def _is_for_a_cache(file: Any) -> bool:
     is_in_operator = operand_log.active.is_paused
     may_be_kernel = is_in_operator and file is not None and _is_in_scratch_folder(file)
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-    callers = itertools.dropwhile(_is_of_seqsync, frames)
-    for frame in itertools.takewhile(lambda x: not _is_of_seqsync(x), callers):
+    callers = itertools.dropwhile(is_of_seqsync, frames)
+    for frame in itertools.takewhile(lambda x: not is_of_seqsync(x), callers):
         name = str(frame.f_globals.get("__name__"))
         if name.startswith(_COMPILERS) and name != "torch._dynamo.eval_frame":  # which only calls
             return True
@@ -124,7 +123,3 @@ def _is_for_a_cache(file: Any) -> bool:
         if not (may_be_kernel and _packages.is_installed(frame.f_code.co_filename)):
             return False
     return may_be_kernel
-
-
-def _is_of_seqsync(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).startswith("seqsync.")

@@ -24,6 +24,7 @@ from seqsync.torch._models.batch_loop import collectives
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
 from seqsync.torch._split import phases
+from seqsync.torch._split.decision.reasons import Reason, Why
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.waiting.obstacles import StoppedTurn
 
@@ -64,7 +65,7 @@ def _before_step(optimizer: Any) -> None:
 
     def is_due(call: CallState) -> bool:
         stepped = (id(p) for group in optimizer.param_groups for p in group["params"])
-        return call.is_on_script_thread() or not call.model.weights.ids().isdisjoint(stepped)
+        return call.is_on_script_thread() or bool(call.model and call.model.has_any_of(stepped))
 
     release("an optimizer step", is_due)
 
@@ -82,13 +83,12 @@ def _before_collective(arguments: tuple[object, ...]) -> None:
     call = phases.of_thread(Phase.FORWARD)
     if call is None:
         for outer in phases.all_of_thread(Phase.AS_SCRIPT):  # whose obstacle is still there
-            outer.obstacle = outer.obstacle or collectives.line_of_script()
+            outer.has_met_obstacle = outer.has_met_obstacle or bool(collectives.line_of_script())
         release("a collective", CallState.is_on_script_thread)
         return
     is_in_model = operand_log.active.log is not None or running.turn is None  # or in its helper
     if is_in_model and (line := collectives.line_of_script()):
-        line = with_script_line(line)
-        _note_obstacle(call, f"the collective at {line} needs the batches of all ranks at once")
+        _note_obstacle(call, Why(Reason.COLLECTIVE, with_script_line(line)))
 
 
 def rules_out_turns(name: str, need: str) -> bool:
@@ -107,21 +107,21 @@ def rules_out_turns(name: str, need: str) -> bool:
             f"{text}, but is in the backward pass of a turn; move it behind that"
         )
     call.is_obstacle_lasting = True
-    _note_obstacle(call, text)
+    _note_obstacle(call, Why(Reason.UNSUPPORTED, text))
     return True
 
 
-def too_late(obstacle: str) -> UnsupportedError:
+def too_late(obstacle: Why) -> UnsupportedError:
     """Returns the error for an obstacle that appears after the first turn of a call."""
     return UnsupportedError(
-        f"{obstacle}, but the model has begun to call it in the midst of a group's turns; call it "
+        f"{obstacle}. The model has begun to run that line in the midst of a group's turns; run it "
         "for every batch, or outside the model"
     )
 
 
-def _note_obstacle(call: CallState, text: str) -> None:
-    call.obstacle = call.obstacle or text
+def _note_obstacle(call: CallState, why: Why) -> None:
+    call.obstacle = call.obstacle or why
     if running.turn and call.rewind and not call.runs_collectives:
-        raise StoppedTurn(text)
+        raise StoppedTurn(str(why))
     if running.turn and not running.turn.is_split:  # the idle ranks would not come
-        raise too_late(text)
+        raise too_late(why)

@@ -11,18 +11,7 @@ from torch import nn
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import tree
-
-CHECKPOINTED = "it is checkpointed as a whole; checkpoint its layers"
-NEVER_AVERAGED = (
-    "the ranks train different weights, so the script does not seem to average its gradients. "
-    "SEQSYNC_SPLIT needs a data-parallel script; one for a single GPU needs "
-    "seqsync.torch.parallelize"
-)
-NO_LONGER_AVERAGED = (
-    "DDP does not average all its gradients, also without seqsync, so the ranks' weights now "
-    "diverge. DDP skips a weight that was moved to another device, cast, replaced or unfrozen "
-    "after it was built, as by enable_model_cpu_offload. Wrap the model in DDP again after that"
-)
+from seqsync.torch._split.decision.reasons import CallRoute, Reason, Why
 
 
 class Inside(enum.IntEnum):
@@ -37,9 +26,15 @@ class Inside(enum.IntEnum):
 class ObstacleError(Exception):
     """Says that a call cannot take turns. All ranks of the group raise it."""
 
-    def __init__(self, reason: str, inside: Inside = Inside.LAYERS) -> None:
-        super().__init__(reason)
-        self.inside = inside
+    def __init__(self, reason: Reason, detail: object = "", inside: Inside | None = None) -> None:
+        self.why = Why(reason, str(detail))
+        super().__init__(str(self.why))
+        usual = Inside.LAYERS if reason.route is CallRoute.LAYERS else Inside.NOTHING
+        self.inside = inside or usual
+
+    def copy(self) -> ObstacleError:
+        """Returns this error without its frames, which keep the activations of a turn alive."""
+        return ObstacleError(*self.why, self.inside)
 
 
 class StoppedTurn(Exception):  # noqa: N818
@@ -52,8 +47,7 @@ class CannotUndoError(UnsupportedError):
 
 @dataclasses.dataclass
 class _Memory:
-    reason: str
-    inside: Inside
+    obstacle: ObstacleError
     pause: float  # the calls that must pass without the obstacle before turns are tried again
     passed: int = 0
 
@@ -71,18 +65,18 @@ class ShownObstacles:
         key = module, torch.is_grad_enabled()
         pause = 8 * self._memories[key].pause if key in self._memories else 1
         pause = math.inf if is_lasting else pause
-        self._memories[key] = _Memory(str(obstacle), obstacle.inside, pause)
+        self._memories[key] = _Memory(obstacle.copy(), pause)
 
     def expected(self, module: nn.Module) -> ObstacleError | None:
         memory = self._memories.get((module, torch.is_grad_enabled()))
         if memory is None or memory.passed >= memory.pause:
             return None
-        return ObstacleError(memory.reason, memory.inside)
+        return memory.obstacle
 
     def forget_failure(self, module: nn.Module) -> None:
         """Tries turns again, since the call has failed without them too."""
         key = module, torch.is_grad_enabled()
-        if key in self._memories and self._memories[key].inside is Inside.NOTHING:
+        if key in self._memories and self._memories[key].obstacle.inside is Inside.NOTHING:
             del self._memories[key]
 
     def note_call(self, module: nn.Module, has_met_obstacle: bool) -> None:
@@ -106,6 +100,7 @@ def check_layers(module: nn.Module) -> None:
     """Raises an `ObstacleError` if a layer of `module` cannot run in a turn."""
     if any(x.training for x in tree.modules_of_class(module, nn.SyncBatchNorm)):
         reason = "its SyncBatchNorm needs the batches of all ranks at once"
-        raise ObstacleError(reason, Inside.PARTS_OF_LAYERS)
+        raise ObstacleError(Reason.UNSUPPORTED, reason, Inside.PARTS_OF_LAYERS)
     if tree.is_lazy(module):
-        raise ObstacleError("a lazy layer has not had its first call", Inside.BACKBONES)
+        reason = "a lazy layer has not had its first call"
+        raise ObstacleError(Reason.UNSUPPORTED, reason, Inside.BACKBONES)
