@@ -219,7 +219,9 @@ def _dropout():
             warnings.simplefilter("always")
             for x in seqsync.torch.turns(model, batch):
                 model(x)
-        return sum("like one with another seed" in str(each.message) for each in caught)
+        texts = [str(x.message) for x in caught if "like one with another seed" in str(x.message)]
+        assert all(text.startswith(f"{type(model).__name__} has ") for text in texts)
+        return len(texts)
 
     torch.manual_seed(0)
     clip = torch.randn(1, 20, 4)

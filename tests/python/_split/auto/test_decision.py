@@ -183,6 +183,8 @@ FITTING = rank(fits_whole=True)
         ([rank(60, 60, 70), rank(110, 80, 120)], None, None),
         ([rank(90, 80, 110), rank()], None, None),
         ([rank(90, 80, 110), rank(is_tight=True)], None, [2, 2]),
+        ([rank(60, 40, 50, is_unmeasured=True)] * 2, None, None),
+        ([rank(90, 80, 110), rank(20, 15, 100, is_unmeasured=True)], Reason.NO_SAVING, [1, 1]),
         ([FITTING] * 2, None, [1, 1]),
         ([FITTING._replace(cost=Cost(flops=1))] * 2, None, None),
         ([rank(has_result=True), rank(was_too_large=True)], None, [0, 2]),
@@ -191,6 +193,11 @@ FITTING = rank(fits_whole=True)
 def test_whether_turns_need_less_memory(summaries, reason, ranks):
     assert agreement.why_no_turn_helps(summaries, 2) is reason
     assert agreement.ranks_without_daemon(summaries, CommonCall(2)) == ranks
+
+
+def test_a_short_batch_does_not_send_two_long_ones_into_turns():
+    summaries = [rank(90, 80, 110), rank(90, 80, 110), rank(50, 45, 60, is_unmeasured=True)]
+    assert agreement.why_no_turn_helps(summaries, 3) is Reason.NO_SAVING
 
 
 @pytest.mark.parametrize(

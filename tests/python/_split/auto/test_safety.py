@@ -4,20 +4,23 @@ import contextlib
 import io
 import logging
 import re
+from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.nn.functional as F
 from support.gpus import WITHOUT_VALUES, join
-from support.split import loops, states
-from support.split.jobs import Job, Net, cases, compare, error
+from support.split import loops, mistakes, states
+from support.split.jobs import Job, Net, cases, compare, error, expecting
 from support.split.tight import LLAMA, T4, TightJob
 from support.split.variable import set_variable
 from support.versions import needs, needs_fsdp
 
 import seqsync.torch
-from seqsync.torch._split.decision import fitting
+from seqsync.torch._split.decision import agreement, fitting
+from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.watched import MARK
+from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.short import room
 
 pytestmark = [pytest.mark.slow, needs("torch", "2.9", "the count of activations")]
@@ -100,6 +103,45 @@ def test_a_measurement_under_zero(launch, with_deepspeed):
     launch(_with_a_measurement_first, cases("ZeRO-2", printing) + cases("ZeRO-3", printing))
 
 
+def _turns_never_help():
+    fitting._TIGHT = 1e30
+    real = agreement.why_no_turn_helps
+
+    def why_no_turn_helps(summaries, size):
+        return real(summaries, size) if any(x.is_tight for x in summaries) else Reason.NO_SAVING
+
+    agreement.why_no_turn_helps = why_no_turn_helps
+
+
+@expecting(whole=True)
+def with_attention_dropout(job):
+    model = job.wrap()
+    job.nets[0].blocks[0].attention_dropout = 0.1
+    job.train(model, lambda x, _: error(model(x), x))
+
+
+def _measured_and_then_whole():
+    _turns_never_help()
+    others = (expecting(whole=True)(x) for x in (printing, states.attributes))
+    lines, _ = compare("auto", cases("DDP", with_attention_dropout, *others))
+    return lines, training.split_batches
+
+
+def test_whole_calls_after_a_measurement_have_the_plain_weights_and_masks(launch):
+    lines, split_batches = launch(_measured_and_then_whole)[0]
+    assert not split_batches
+    assert any("whole, since its turns would need more memory" in line for line in lines)
+
+
+def _error_of_hidden_state():
+    _turns_never_help()
+    return mistakes.error_of(mistakes.counter_in_c, value="auto")
+
+
+def test_a_measurement_that_advances_hidden_state_raises(launch):
+    assert "a repeat of the model's call gives other values" in launch(_error_of_hidden_state)[0]
+
+
 def _peaks_beside_a_teacher(folder, keeps_output):
     join(folder)
     set_variable(2)
@@ -147,6 +189,17 @@ def _free_share_without_a_fraction():
 def test_an_allocator_without_a_limit_has_free_memory(gpus):
     (share,) = gpus(_free_share_without_a_fraction, workers=1)
     assert 0.9 < share <= 1
+
+
+def _free_share_of_an_integrated_gpu():
+    room._available_on_host = lambda: 4 << 30
+    torch.cuda.get_device_properties = lambda _: SimpleNamespace(is_integrated=True)
+    return room.free_bytes(torch.device("cuda", 0)) / (4 << 30)
+
+
+def test_an_integrated_gpu_has_the_free_memory_of_its_host(gpus):
+    (share,) = gpus(_free_share_of_an_integrated_gpu, workers=1)
+    assert 0.6 < share <= 1
 
 
 class Encoder(Net):

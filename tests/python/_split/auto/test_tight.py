@@ -54,7 +54,7 @@ def check(train, job):
         return
     fitting = [x for steps in ranks for x, peak in zip(steps, plain, strict=True) if peak <= nbytes]
     needless = sum(x.split_batches for x in fitting)
-    total = len(fitting) * job.accumulation
+    total = sum(x.batches for x in fitting)
     print(f"\nseed {job.seed}: {needless} of {total} fitting batches were split on {sizes}")
 
 

@@ -17,11 +17,13 @@ import torch.distributed as dist
 from support.gpus import join
 from support.models.autoencoders import VAES
 from support.split.jobs import Job, Net, error, run
+from support.split.short import threshold
 from support.split.variable import set_variable
 from torch import nn
 from torch.utils.data import DataLoader
 
 from seqsync.torch._split.model.watched import WatchedModel
+from seqsync.torch._split.short import room
 
 pytestmark = pytest.mark.thorough
 
@@ -151,6 +153,19 @@ def test_calls_that_fit_run_whole_without_a_meeting(launch):
     assert launch(compare, fitting, "auto") == [[], []]
 
 
+def images(job):
+    vae = frozen_vae(job)
+    job.wrap()
+    with turns(0):
+        round_trip(job, vae, clip(job, frames=1, samples=2))
+    with turns(2), mock.patch.object(room, "free_bytes", lambda _: 1 << 20):
+        encode(job, vae, clip(job, frames=1))
+
+
+def test_images_run_whole_from_the_start_if_they_plainly_fit(launch):
+    assert launch(compare, images) == [[], []]
+
+
 def moved_copied_and_deleted(job):
     model = job.wrap()
     vae = frozen_vae(job)
@@ -166,7 +181,7 @@ def moved_copied_and_deleted(job):
         copies = [type(vae).from_pretrained(folder), pickle.loads(pickle.dumps(vae))]
     for each in *copies, copy.deepcopy(vae):
         with turns(2), torch.no_grad():
-            encode(job, each.to(job.device), clip(job, frames=1))
+            encode(job, each.to(job.device), clip(job))
     weights = list(map(weakref.ref, vae.to(job.device).parameters()))
     encode(job, vae, clip(job))
     del vae
@@ -182,10 +197,10 @@ def test_it_may_be_moved_copied_saved_and_deleted(gpus, tmp_path):
 def compiled(job):
     vae = frozen_vae(job)
     job.wrap()
-    with turns(2):
+    with turns(2), threshold(0):
         encode(job, vae, clip(job, frames=1))
     vae.encode = torch.compile(vae.encode, backend="eager", fullgraph=True)
-    with turns(0):
+    with turns(0), threshold(0):
         encode(job, vae, clip(job, frames=1))
 
 

@@ -229,9 +229,9 @@ MISTAKES = [
 ]
 
 
-def error_of(mistake, device="cpu"):
+def error_of(mistake, device="cpu", value=2):
     """Returns the error. A rank that only learns of another's has a shortened text."""
-    set_variable(2)
+    set_variable(value)
     job = Job("DDP", device)
     before = None
     with pytest.raises(seqsync.Error) as raised:

@@ -90,13 +90,14 @@ def llama(job):
     )
     model = LlamaForCausalLM(config)
     if job.has_checkpoints:
-        model.gradient_checkpointing_enable({"use_reentrant": False})
+        model.activation_checkpointing_enable()
     return model
 
 
 class Step(NamedTuple):
     peak: int  # of the allocator, with the memory of NCCL
-    split_batches: int  # of this rank
+    batches: int  # of this rank; a batch counts once for each call
+    split_batches: int
 
 
 class TightJob(NamedTuple):
@@ -225,7 +226,7 @@ class TightJob(NamedTuple):
         steps = []
         for step in range(self.steps):
             torch.cuda.reset_peak_memory_stats()
-            earlier = training.split_batches
+            earlier = training.batches, training.split_batches
             for batch in range(self.accumulation):
                 skips = self.wrapper == "DDP" and batch < self.accumulation - 1
                 with model.no_sync() if skips else contextlib.nullcontext():
@@ -237,5 +238,7 @@ class TightJob(NamedTuple):
             optimizer.step()
             optimizer.zero_grad()
             peak = torch.cuda.max_memory_allocated() + mock_gpu.nccl_bytes()
-            steps.append(Step(peak, training.split_batches - earlier))
+            steps.append(
+                Step(peak, training.batches - earlier[0], training.split_batches - earlier[1])
+            )
         return steps

@@ -49,6 +49,7 @@ class TurnOptions(NamedTuple):
     are_weights_compared: bool = False  # by an earlier turn of the call, and unchanged since
     turns: int = 1  # the steps that have the same weights, of which the first compares for all
     must_measure: bool = False  # its activations, whatever its step
+    only_measures: bool = False  # The script gets no result of it.
     # The position and the write count of each tensor that the owner has sent, by its id
     received: Mapping[int, tuple[int, int]] = {}
 

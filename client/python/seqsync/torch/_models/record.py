@@ -146,6 +146,8 @@ class StepRecord:
             return None
         if self._has_turns and footprint.peak().kept < _TINY_BYTES:
             return None
+        if self._has_turns and not any(list(x.parameters()) for x in self._called):  # a loss
+            return None
         return (
             f"saves little memory: this rank of {self._ranks} keeps about {footprint.share:.0%} "
             f"of the activations of one process; {cause}"

@@ -90,9 +90,10 @@ class Prepared:
         if key not in step.attention_choices:
             layer = Layer(q.shape[1], v.shape[1], q.shape[2], v.shape[2], dtype, mask, cross)
             step.attention_choices[key] = _choose(step, layer, q.device, options, script)
-            if script and (problem := step.attention_choices[key].problem):
-                plain = problem._replace(layer=dataclasses.replace(layer, dtype=self._output_dtype))
-                step.jobs.has_unfused_attention |= script.kernel(plain) == names.PRODUCTS
+            if script and q.is_cuda:
+                plain = dataclasses.replace(layer, dtype=self._output_dtype)
+                kernel = script.kernel(_problem(step, plain, q.device, options, script))
+                step.jobs.has_unfused_attention |= kernel == names.PRODUCTS
         self._choice = choice = step.attention_choices[key]
         self._script_site: ScriptSite | None = None
         if choice.problem and choice.runs_script:
@@ -243,6 +244,25 @@ def _host_kernels(
     return HostKernels.choose(device, torch_is_faster)
 
 
+def _problem(
+    step: StepState,
+    layer: Layer,
+    device: torch.device,
+    options: Options,
+    script: ScriptAttention | None,
+) -> varlen.Problem:
+    lengths = step.batch.lengths
+    mask = layer.mask or step.batch.masks[0]
+    return varlen.Problem(
+        layer,
+        device,
+        script.for_merging(options) if script else options,
+        longest=max(lengths),
+        window=mask.first + 1 if is_window(mask) else None,
+        is_dense=len(lengths) == 1 and mask == Mask.full(),
+    )
+
+
 @unrecorded
 def _choose_on_device(
     step: StepState,
@@ -251,16 +271,7 @@ def _choose_on_device(
     options: Options,
     script: ScriptAttention | None,
 ) -> AttentionChoice:
-    lengths = step.batch.lengths
-    mask = choice.layer.mask or step.batch.masks[0]
-    problem = varlen.Problem(
-        choice.layer,
-        device,
-        script.for_merging(options) if script else options,
-        longest=max(lengths),
-        window=mask.first + 1 if is_window(mask) else None,
-        is_dense=len(lengths) == 1 and mask == Mask.full(),
-    )
+    problem = _problem(step, choice.layer, device, options, script)
     if script is None:
         return choice._replace(problem=problem)
 

@@ -171,8 +171,9 @@ class TurnAdapter(Adapter):
 
     def _warn_of_other_masks(self) -> None:
         will_run_whole = running.turn is not None and running.turn.needs_plain_masks
-        dropout = self.context.runtime.dropout
-        if dropout.has_other_masks and not will_run_whole:
+        runtime = self.context.runtime
+        dropout = runtime.dropout
+        if dropout.has_other_masks and not (will_run_whole or runtime.turn.only_measures):
             warn(
                 f"{type(self.context.module).__name__} has {dropout.cause}, whose masks a split "
                 "call draws in its own way. The run is like one with another seed, also in later "

@@ -199,6 +199,7 @@ def _summary(
         has_mixed_gradients=model.weights.local_gradients.are_mixed,
         fits_whole=fit.is_whole,
         is_tight=fit.reason is Reason.TIGHT,
+        is_unmeasured=fit.reason is Reason.UNMEASURED,
         defers_logits=fit.defers_logits,
         may_fail=fit.may_fail,
         least_ranks=_least_ranks(state, model, fit),
@@ -301,7 +302,7 @@ def _in_turns(
     retry: Retry | None,
 ) -> CallInTurns:
     """Chooses between a relay and a replay, and returns the call that is ready to run."""
-    saved.has_run = plan.only_measures  # so that only the later pass prints
+    saved.only_measures = plan.only_measures
     for p in saved.weights.trainable:
         model.weights.add(p)
     is_relayed = saved.has_gradients and not retry and not any(x.expects_wait for x in summaries)

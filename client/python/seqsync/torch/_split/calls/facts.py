@@ -178,7 +178,7 @@ def _assess_training(
     facts = facts._replace(prediction=Prediction(whole, tuple(in_turn)))
     fit = fitting.fit(facts)
     advice.note_prediction(model, module, facts, fit, nearest.demand, shape.samples)
-    if fit.reason in (Reason.REQUIRED, Reason.ABOVE_LIMIT, Reason.UNMEASURED):  # whatever the peaks
+    if fit.reason in (Reason.REQUIRED, Reason.ABOVE_LIMIT):  # whatever the peaks
         return Assessment(fit, facts.tokens)
     kept = model.reducer.kept_share * gradients[model]
     peaks = _peaks(nearest, shape.samples, fit.defers_logits, model.run.size(), space, kept)

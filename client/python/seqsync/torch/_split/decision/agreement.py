@@ -39,8 +39,9 @@ class Summary(NamedTuple):
     needs_own_gradients: bool = False
     has_skipped_weights: bool = False  # whose gradients DDP does not average
     has_mixed_gradients: bool = False
-    fits_whole: bool = False  # This and the next four are from its `Fit`.
+    fits_whole: bool = False  # This and the next five are from its `Fit`.
     is_tight: bool = False
+    is_unmeasured: bool = False
     defers_logits: bool = False
     may_fail: bool = False
     least_ranks: int = 0
@@ -97,14 +98,17 @@ def why_no_turn_helps(summaries: Sequence[Summary], group_size: int) -> Reason |
         return None
     if any(x.is_tight or not (x.peaks.whole or x.fits_whole) for x in summaries):
         return None
-    whole = max(x.peaks.whole for x in summaries)
-    if whole <= USABLE * ALL_FREE:
-        return Reason.FITS_AS_PLAIN
     in_turns = 0
     for start in range(0, len(summaries), group_size):
         group = summaries[start : start + group_size]
         first, *later = sorted(group, key=lambda x: x.length, reverse=True)
         in_turns = max(in_turns, first.peaks.first_turn, *(x.peaks.later_turn for x in later))
+    # Only a whole step in turns shows the memory of the script's loss.
+    if any(x.is_unmeasured for x in summaries) and in_turns <= USABLE * ALL_FREE:
+        return None
+    whole = max(x.peaks.whole for x in summaries)
+    if whole <= USABLE * ALL_FREE:
+        return Reason.FITS_AS_PLAIN
     return Reason.NO_SAVING if whole <= in_turns else None
 
 

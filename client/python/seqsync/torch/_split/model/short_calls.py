@@ -31,7 +31,7 @@ class ShortCalls:
         self._model = model
         self.input_sizes: Sizes = {}  # of the latest call for which the ranks have met
         self.calls_in_backward = 1  # the most, of any models, in a backward pass through this one
-        self.own_turn = Nearest()  # the latest that trains
+        self.own_turn = Nearest()  # the latest that trains, with its own tokens
         self.found_limits: dict[nn.Module, FoundLimit] = {}  # see calls/advice.py
         self.reasons: set[Reason] = set()  # for the routes of its predicted training calls
         self.training_peak = 0  # of the allocator of its GPU, in bytes

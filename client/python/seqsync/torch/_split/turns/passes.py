@@ -180,7 +180,8 @@ class Passes:
         is_forward = phase is Phase.FORWARD
         if self.mutes_hooks:
             stack.enter_context(weight_hooks.muted(self._model.weights.hooked))
-        if not self.is_own or (is_forward and self._request.has_run):
+        is_repeated = self._request.has_run or self._request.only_measures
+        if not self.is_own or (is_forward and is_repeated):
             stack.enter_context(writes.muted())
         if is_forward and self._state.rewind:
             stack.enter_context(writes.stopping_at_files(not self._request.is_unknown))
@@ -256,6 +257,7 @@ class Passes:
             are_weights_compared=request.weights.are_compared,
             turns=self._group.size,
             must_measure=is_measured,
+            only_measures=request.only_measures,
             received={id(x): (i, compat.write_count(x)) for i, x in enumerate(arguments.tensors)},
         )
         has_tiles = bool(self._runtime.tile_tokens)
@@ -288,7 +290,8 @@ class Passes:
                     "batches; set SEQSYNC_SPLIT_ABOVE to the tokens that fit one rank"
                 )
         if self.is_own and request.has_gradients:
-            self._model.short_calls.own_turn = learning.nearest(shape)
+            own_turn = learning.nearest(shape)._replace(tokens=limits.predict(shape.sizes))
+            self._model.short_calls.own_turn = own_turn
 
     def _forward(self) -> ForwardResult:
         """Calls the model with the owner's arguments and state, and keeps the graph."""

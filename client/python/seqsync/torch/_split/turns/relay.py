@@ -233,7 +233,12 @@ class CallInTurns:
     def _end_measurement(self) -> NoReturn:
         """Drops the forward pass, which no script has seen, so that the ranks decide again."""
         self._outcome = None
-        self._on_worker(self._due.pop().drop_graph)
+        turn = self._due.pop()
+        self._on_worker(turn.drop_graph)
+        if not self.model.has_repeated:  # A whole call may follow, which nothing would check.
+            self._on_worker(self._repeat_once, turn, False)
+            self.model.has_repeated = False  # after a backward pass
+        self._request.runtime.dropout.other_masks = self._masks_before  # no result has them
         self.state.is_measured = True
         assert self.model.adapter
         self.model.adapter.record.end_own()  # which gets no loss
@@ -623,13 +628,13 @@ class CallInTurns:
         is_square = math.isqrt(self._number) ** 2 == self._number
         return self._request.hints.has_queue and is_square and turn is self._turns[0]
 
-    def _repeat_once(self, turn: Passes) -> None:
+    def _repeat_once(self, turn: Passes, runs_backward: bool = True) -> None:
         """Repeats one forward pass, as a check.
 
         Only a repeat shows that a call changes state which reach.py has not found.
         """
         turn.forward(self._request.surroundings.for_repeat().run_unobserved)
-        turn.drop_graph(runs_backward=True)
+        turn.drop_graph(runs_backward)
         heap.trim(self._request.runtime.device)
 
     def _accumulate_with_graph(self, grads: Grads, wish: Wish) -> Grads:

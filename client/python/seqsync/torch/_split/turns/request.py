@@ -187,6 +187,7 @@ class Request:
         self.options = options
         self.has_gradients = torch.is_grad_enabled()
         self.has_run = False  # this rank's own forward pass has begun once
+        self.only_measures = False  # The call begins again after a forward pass.
         self.may_fill_arguments = False  # with a hook, in this rank's own backward pass
         self.inner_outputs = InnerOutputs()  # once the script has them
         self.stream_device = streams.device_of(runtime.device)
