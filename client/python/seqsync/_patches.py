@@ -745,6 +745,33 @@ def fsdp1_forward(notice: Callable[[], None], uncompiled: Function) -> None:
     fsdp._root_pre_forward = uncompiled(around(fsdp._root_pre_forward, calling_first(notice)))
 
 
+class _NoticedAttribute:
+    """Calls `notice` when an object's attribute is read. The value stays in its `__dict__`."""
+
+    def __init__(self, name: str, notice: Callable[[], None]) -> None:
+        self._name = name
+        self._notice = notice
+
+    def __get__(self, owner: object, _: object = None) -> object:
+        if owner is None or self._name not in vars(owner):
+            raise AttributeError(self._name)
+        self._notice()
+        return vars(owner)[self._name]
+
+    def __set__(self, owner: object, value: object) -> None:
+        vars(owner)[self._name] = value
+
+    def __delete__(self, owner: object) -> None:
+        self.__get__(owner)
+        del vars(owner)[self._name]
+
+
+@installs(_TURNS, "*:*.attributes")
+def attribute_reads(kind: type, name: str, notice: Callable[[], None]) -> TemporaryPatch:
+    """Notices a read of a large attribute, whose entries need no checks until then."""
+    return patched(kind, name, _NoticedAttribute(name, notice))
+
+
 @installs(_TURNS, "torch.distributed.fsdp:options colossalai:options")
 def reduction_option(owner: object, name: str, value: object) -> TemporaryPatch:
     """Has all ranks reduce alike, although only some have seen the script's latest settings."""
@@ -823,7 +850,7 @@ lightning_log = Patch(
 
 @installs(_TRAINER, "transformers:Trainer().methods")
 def trainer_steps(trainer: object, name: str, method: Function) -> None:
-    """Wraps the steps of the script's trainer."""
+    """Wraps the steps of the script's trainer, and sees their batches in `get_batch_samples`."""
     setattr(trainer, name, functools.update_wrapper(method, getattr(trainer, name)))
 
 

@@ -47,6 +47,9 @@ class _Steps:
         wrap_method(trainer, "training_step", self._train)
         wrap_method(trainer, "prediction_step", self._predict)
         wrap_method(trainer, "evaluation_loop", self._evaluate)
+        # TRL gathers its metrics for each micro-batch, so there the ranks wait anyway.
+        if hasattr(trainer, "get_batch_samples") and not trl.bases_of(trainer):
+            wrap_method(trainer, "get_batch_samples", self._load)
 
     @contextlib.contextmanager
     def step(self, main: nn.Module | None = None, reads_only_loss: bool = False) -> Iterator[None]:
@@ -63,11 +66,20 @@ class _Steps:
         with entry.calling_together(main, reads_only_loss):
             yield
 
+    def _load(self, load: Method, /, *args: Any, **kwargs: Any) -> Any:
+        """Announces the micro-batches of an optimizer step, so that short ones need no meeting."""
+        result = load(*args, **kwargs)
+        batches, *_ = result
+        # A subclass may return an iterator, which only the trainer must consume.
+        entry.ahead_of(self._trainer.model).begin_step(batches if type(batches) is list else [])
+        return result
+
     def _train(self, step: Method, /, *args: Any, **kwargs: Any) -> Any:
         if self._session.is_off():
             return step(*args, **kwargs)
         reads_only_loss = _is_standard(self._trainer, "training_step")
         with self.step(self._trainer.model, reads_only_loss), late_metrics.if_known(self._trainer):
+            entry.ahead_of(self._trainer.model).begin_batch()
             return step(*args, **kwargs)
 
     def _predict(

@@ -107,6 +107,7 @@ class SplitCall(Call):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.operator = ""  # the name of the latest one, for messages
+        self.operators = 0  # on sharded tensors, without queries of their shapes
         self.flops: Counter[str] = Counter()  # "split" and "unsplit"
         # These two have only the FLOPs of single operators; see reporting/flops.py.
         self.flops_by_placement: Counter[Placement] = Counter()

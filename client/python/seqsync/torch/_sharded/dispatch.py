@@ -145,6 +145,8 @@ def dispatch(
         args, kwargs = each_tensor((args, kwargs), views.as_before)
     signature = None
     call = running.call
+    if call and not query:
+        call.operators += 1
     if call and rule and not writes:
         op = Op(name, func, args, kwargs, call)
         operands: list[Tensor] = []

@@ -56,6 +56,7 @@ class Reducer:
     communicates = False  # in every backward pass, between all ranks
     must_be_called = False  # a call that goes around the wrapper is not a usual training call
     is_due = False  # a call outside `no_sync` has not been averaged yet
+    averages = 0  # that seqsync has begun in DDP's place
     has_joined_ranks = False  # under DDP's `Join`, some have run out of batches
     splits_layers = True  # they may take turns inside a call that cannot
     kept_share = 1.0  # of the gradients of a turn, which stays on this rank during the next
@@ -296,6 +297,7 @@ class DdpReducer(Reducer):
         """Yields `loss` as a tensor whose backward pass averages the gradients."""
         ddp: Any = self._ddp()
         self.is_due = False
+        self.averages += 1
         with (
             patched(ddp, "require_backward_grad_sync", True),
             patched(ddp, "require_forward_param_sync", False),  # the script's calls decide that

@@ -11,6 +11,7 @@ A call passes through these files in order:
     facts.py        predicts its memory, and finds how much is free
     large_arguments.py  estimates whether a turn would copy more than it saves
     beginning.py    has the ranks agree on the call, and on the order of its turns
+    skipping.py     finds the later calls of a trainer's step for which they need not meet
 
 autoencoders.py takes the place of entry.py for `encode` and `decode` of a video VAE.
 script_backward.py then finds out what the script's backward pass wants of each call.

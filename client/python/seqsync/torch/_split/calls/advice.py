@@ -17,6 +17,8 @@ from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.short.demand import Demand
 
 _STEPS = 4  # after which all batches so far count as typical
+_LOST_SHARE = 0.1  # of the time
+_LOST_NS = 20_000_000_000  # A few slow steps must not count.
 
 
 def note_prediction(
@@ -42,7 +44,25 @@ def note_prediction(
     model.short_calls.found_limits[module] = FoundLimit(most, int(allowed), type(module).__name__)
 
 
+def has_needed_turn(model: WatchedModel) -> bool:
+    """Returns True if the user must keep the variable for this rank's batches, or may have to."""
+    too_long = Reason.LITTLE_MARGIN, Reason.TOO_LARGE, Reason.ABOVE_LIMIT
+    return not (model.run.is_auto and model.short_calls.reasons.isdisjoint(too_long))
+
+
 def before_step() -> None:
+    _report_limit()
+    lost_enough = max(_LOST_NS, _LOST_SHARE * training.steps * training.usual_step_ns)
+    models = watched.models()
+    if models and training.least_wait_ns and training.lost_ns > lost_enough:
+        models[0].run.report(
+            "costs over a tenth of the time, since the ranks wait for each other at every "
+            "micro-batch, and no batch has needed a turn so far; sort or pack the samples by "
+            "length, or unset the variable if the longest ones fit too"
+        )
+
+
+def _report_limit() -> None:
     models = [x for x in watched.models() if x.short_calls.found_limits]
     if not models or models[0].run.threshold() is not None:
         return

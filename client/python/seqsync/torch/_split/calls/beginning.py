@@ -20,7 +20,7 @@ from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split.backward import weight_hooks
-from seqsync.torch._split.calls import facts, large_arguments, rule
+from seqsync.torch._split.calls import advice, facts, large_arguments, rule, skipping
 from seqsync.torch._split.calls.rule import TrainerStep
 from seqsync.torch._split.decision import agreement
 from seqsync.torch._split.decision.agreement import Summary
@@ -31,7 +31,8 @@ from seqsync.torch._split.model.failures import Retry
 from seqsync.torch._split.model.meetings import Meeting
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.phases import CallState, Phase
-from seqsync.torch._split.short.planner import TurnPlan, cost_of_turn
+from seqsync.torch._split.reporting.training import training
+from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.short.tokens import Shape
 from seqsync.torch._split.state import frozen
 from seqsync.torch._split.state.reach import shown
@@ -70,15 +71,40 @@ def begin(
     if has_gradients:
         model.failures.check_no_lost_batch()
         model.weights.local_gradients.check()
+    inputs = by_name(module.forward, args, kwargs)
+    if model.short_calls.ahead.skipped and _is_trainers_call(state, model, module, step):
+        _await_average(model)
+        plan = skipping.plan_without_meeting(model, module, inputs)
+        return Whole(Why(Reason.AGREED_EARLIER), plan)
+    model.short_calls.ahead.agree_on([])
     state.move_to(Phase.AGREEING)
     if state.offer:
         _begin_offered_call(model)
-    else:
-        model.begin_call()
-        if not model.meetings.have_all_come():
-            return Whole(Why(Reason.ALONE, model.line))
-    inputs = by_name(module.forward, args, kwargs)
+    elif not _have_all_come(model):
+        return Whole(Why(Reason.ALONE, model.line))
     return _agree(state, model, module, _taking_inputs(method, len(args)), inputs, step)
+
+
+def _is_trainers_call(
+    state: CallState, model: WatchedModel, module: nn.Module, step: TrainerStep | None
+) -> bool:
+    """Returns whether the call trains on a trainer's batch, and would wait for no other rank."""
+    is_main = step is not None and step.main is model and module is model.module
+    return is_main and torch.is_grad_enabled() and not (state.offer or model.communicates)
+
+
+def _await_average(model: WatchedModel) -> None:
+    """See Note [Signals with several groups] in waiting/signals.py."""
+    if model.has_several_groups and not model.communicates:
+        signals.await_average(model.reducer.will_average())
+
+
+def _have_all_come(model: WatchedModel) -> bool:
+    model.begin_call()
+    if model.meetings.others_await_average() and not facts.position_of_call(model):
+        return False
+    with training.waiting():
+        return model.meetings.have_all_come()
 
 
 def _begin_offered_call(model: WatchedModel) -> None:
@@ -140,22 +166,22 @@ def _agree(
         model.short_calls.input_sizes = shape.sizes
         own = facts.assess(model, module, inputs, shape, bool(step))
     size = _size_of_call(module, inputs, arguments)
+    cost = facts.cost_for_balance(model, module, own, shape, size)
+    may_skip = own.fit.is_whole and _is_trainers_call(state, model, module, step)
+    later = skipping.later_calls(model, module, inputs, cost) if may_skip else []
     summary = _summary(state, model, module, arguments, own.fit)._replace(
-        size=size, peaks=own.peaks
+        size=size, later_calls=len(later), peaks=own.peaks, cost=cost
     )
-    if own.fit.may_balance:
-        limits = model.short_calls.limits(module, torch.is_grad_enabled())
-        tokens = limits.token_share * own.tokens
-        summary = summary._replace(
-            cost=cost_of_turn(limits.transformer, tokens, shape.samples, size)
-        )
 
     summaries = list(map(Summary.of, model.meetings.meet(Meeting.CALL, 0, *summary.numbers())))
     signals.postpone()  # all ranks of the meeting are here at the same time
-    if not state.offer and model.has_several_groups and not model.communicates:
-        signals.await_average(model.reducer.will_average())
+    if not state.offer:
+        _await_average(model)
+        model.meetings.note_averages(summary.will_average, [x.will_average for x in summaries])
+        training.least_wait_ns = min(x.wait_ns for x in summaries)
     if not _are_worth_turns(model, summaries):
         return Whole(Why(Reason.NO_LONG_INPUT))
+    model.short_calls.ahead.agree_on(later[: agreement.meetings_to_skip(summaries)])
     retry, model.failures.retry = model.failures.retry, None
     plan = retry.plan if retry else _plan(model, module, summaries)
     for smaller in model.smaller_groups.values():
@@ -205,6 +231,8 @@ def _summary(
         least_ranks=_least_ranks(state, model, fit),
         has_result=state.has_result,
         was_too_large=state.was_too_large,
+        will_average=model.reducer.will_average(),
+        wait_ns=0 if advice.has_needed_turn(model) else training.step_wait_ns,
     )
 
 

@@ -30,6 +30,7 @@ from seqsync.torch._split.model.watched import MARK, WatchedModel
 from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.reporting.training import training
+from seqsync.torch._split.short.ahead import Ahead
 from seqsync.torch._split.waiting import holding
 
 
@@ -52,6 +53,12 @@ def calling_together(
             tree.share()
             model.begin_call()
     return patched(rule.thread, "step", rule.TrainerStep(model, reads_only_loss))
+
+
+def ahead_of(main: nn.Module) -> Ahead:
+    """Returns the object to which a trainer announces the batches for its `main` model."""
+    model: WatchedModel | None = vars(wrappers.unwrap(main)).get(MARK)
+    return model.short_calls.ahead if model else Ahead()
 
 
 def generate_in_turns(

@@ -11,6 +11,7 @@ from torch import nn
 from seqsync.torch._core import streams
 from seqsync.torch._internals import tree
 from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.cost import Cost
 from seqsync.torch._split import phases
 from seqsync.torch._split.calls import advice, large_arguments, rule
 from seqsync.torch._split.decision import fitting
@@ -28,6 +29,7 @@ from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.short import room
 from seqsync.torch._split.short.limits import Limits, Nearest
+from seqsync.torch._split.short.planner import cost_of_turn
 from seqsync.torch._split.short.tokens import Shape
 
 _NEGLIGIBLE = 0.1  # of the activations that a rank holds in a turn of another model
@@ -97,6 +99,17 @@ def assess(
             space = _room_without_gradients(model, _device_of(model))
             facts = facts._replace(room=space, prediction=prediction)
     return Assessment(fitting.fit(facts), tokens)
+
+
+def cost_for_balance(
+    model: WatchedModel, module: nn.Module, found: Assessment, shape: Shape, nbytes: int = 0
+) -> Cost:
+    """Returns what the daemon weighs for a call whose arguments have `nbytes`."""
+    if not found.fit.may_balance:
+        return Cost()
+    limits = model.short_calls.limits(module, torch.is_grad_enabled())
+    tokens = limits.token_share * found.tokens
+    return cost_of_turn(limits.transformer, tokens, shape.samples, nbytes, limits.operators)
 
 
 def _requires_turn(model: WatchedModel) -> bool:

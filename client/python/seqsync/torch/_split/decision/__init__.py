@@ -12,4 +12,6 @@ An offered call goes on to step 2 if all ranks make it, and otherwise runs whole
 step 2 if turns would save no memory. Then the daemon orders the turns, and may add some for
 balance, so that no rank waits long (daemon/plan/turns.h).
 If any rank's reason is TIGHT, a forward pass measures the calls, and steps 2 and 3 are repeated.
+In a Trainer, step 2 also runs for the later batches of the optimizer step. If those fit on all
+ranks, step 3 lets them run whole without a meeting.
 """

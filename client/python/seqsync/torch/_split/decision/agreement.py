@@ -47,6 +47,9 @@ class Summary(NamedTuple):
     least_ranks: int = 0
     has_result: bool = False  # it has already run whole
     was_too_large: bool = False  # it has run whole, and out of memory
+    will_average: bool = False  # in its backward pass, since it is outside `no_sync`
+    later_calls: int = 0  # that need no meeting. See Note [Looking ahead] in short/ahead.py.
+    wait_ns: int = 0  # in the meetings of its last step. It serves only the log.
     peaks: Peaks = Peaks()
     cost: Cost = Cost()  # for turns for balance; it is 0 unless its `Fit` allows those
 
@@ -151,3 +154,22 @@ def second_question(
     if any(x.may_fail for x in summaries):  # Beside turns, a whole call gets no second attempt.
         return Question(costs, [bool(x.fits_whole and not x.may_fail) for x in summaries])
     return None
+
+
+def meetings_to_skip(summaries: Sequence[Summary]) -> int:
+    """Returns how many of the next batches run whole on all ranks, without a meeting."""
+    if not all(x.fits_whole for x in summaries):  # Its turn may change the predictions.
+        return 0
+    return min(x.later_calls for x in summaries)
+
+
+def question_of_step(cost: Cost, later: Sequence[Cost], batches: int, group_size: int) -> Question:
+    """Asks whether the longest of a rank's `later` calls gains from a turn for balance.
+
+    Without a meeting, the other ranks would go on with the rest of their `batches`. Those are
+    assumed to be like this rank's other ones, of which the present one has this `cost`.
+    """
+    longest = max(later)
+    mean = (cost.flops + sum(x.flops for x in later) - longest.flops) // len(later)
+    rest = longest._replace(flops=mean * (batches - 1))
+    return Question([longest, *[rest] * (group_size - 1)], [True] * group_size)

@@ -116,6 +116,11 @@ class Reason(enum.Enum):
     FITS_AS_PLAIN = _Entry(
         WHOLE, "all batches were predicted to fit if none takes a turn", remedy=_SPLIT_MORE
     )
+    AGREED_EARLIER = _Entry(
+        WHOLE,
+        "all batches were predicted to fit when Trainer loaded them, so the ranks do not meet",
+        remedy=_SPLIT_MORE,
+    )
     NO_SAVING = _Entry(
         WHOLE,
         "its turns would need more memory, beside the gradients of the first one",

@@ -45,6 +45,7 @@ class Meetings:
         self.others_are_in_backward = False  # and wait for that of this rank
         self._calls = 0
         self._alone_since: dict[str, int] | None = None  # the collectives begun by then
+        self._awaited_average: int | None = None  # the number of DDP's averages before it
 
     def offer(
         self,
@@ -78,6 +79,18 @@ class Meetings:
         if len({row[0] for row in self.meet(reason, 0, number)}) > 1:
             return offers.OfferResult("they are in that of another call")
         return result
+
+    def note_averages(self, own: bool, of_all: Sequence[bool]) -> None:
+        """Notes for which ranks the backward pass of the present call averages the gradients."""
+        is_awaited = any(of_all) and not own
+        self._awaited_average = self._model.reducer.averages if is_awaited else None
+
+    def others_await_average(self) -> bool:
+        """Returns whether some rank has had its last micro-batch, while this one has further ones.
+
+        After its backward pass, that rank can come to no call before this one has averaged too.
+        """
+        return self._awaited_average == self._model.reducer.averages
 
     def have_all_come(self) -> bool:
         """Returns False if others have gone on to a collective or to their backward pass."""

@@ -10,6 +10,7 @@ from torch import nn
 from seqsync.torch._sharded.reporting.footprint import Footprint
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.wrapped import WrappedModel
+from seqsync.torch._split.short.ahead import Ahead
 from seqsync.torch._split.short.awaiting import AwaitingCalls
 from seqsync.torch._split.short.limits import Limits, Nearest
 from seqsync.torch._split.short.planner import Planner
@@ -36,6 +37,7 @@ class ShortCalls:
         self.reasons: set[Reason] = set()  # for the routes of its predicted training calls
         self.training_peak = 0  # of the allocator of its GPU, in bytes
         self.awaiting = AwaitingCalls()  # that have run whole
+        self.ahead = Ahead()
         self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients
         self._planners: dict[bool, Planner] = {}  # by `is_in_step`
 
@@ -68,6 +70,10 @@ class ShortCalls:
         """Follows a backward pass in turns, since the script may reset the allocator's peak."""
         if device.type == "cuda":
             self.training_peak = max(self.training_peak, torch.cuda.max_memory_allocated(device))
+
+    @property
+    def has_planner(self) -> bool:
+        return self._model.is_in_step in self._planners
 
     def planner(self) -> Planner:
         """Returns the planner for the ranks that meet. It is collective the first time."""

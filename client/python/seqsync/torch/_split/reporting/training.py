@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import statistics
 import time
 from collections import Counter, deque
+from collections.abc import Iterator
 
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -27,6 +29,10 @@ class Training:
         self.step_tokens = 0
         self.step_ns = 0
         self.usual_step_ns = 0
+        self.step_wait_ns = 0  # for other ranks, between the micro-batches of the last step
+        self.least_wait_ns = 0  # of those of the group. The plain run would not wait so long.
+        self.lost_ns = 0  # the sum of these over all steps
+        self._wait_ns = 0
         self._durations: deque[int] = deque(maxlen=_STEPS_KEPT)
         self._stepped_at = time.monotonic_ns()
         self._tokens: Counter[int] = Counter()  # since then, by the id of a module
@@ -38,6 +44,14 @@ class Training:
         self.split_batches += is_split
         if len(self._tokens) < _MODULES_MAX:
             self._tokens[id(module)] += tokens
+
+    @contextlib.contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Surrounds the wait for the other ranks before a training call."""
+        start = time.monotonic_ns()
+        yield
+        if self._tokens:  # or else it is the first of its step
+            self._wait_ns += time.monotonic_ns() - start
 
     def add_update(self, optimizer: object) -> bool:
         """Notes that `optimizer` has stepped, and returns whether that is a new step of the script.
@@ -61,6 +75,8 @@ class Training:
         # A batch that passes through several models, or through single layers, counts once.
         self.step_tokens = max(self._tokens.values(), default=0)
         self._tokens.clear()
+        self.lost_ns += self.least_wait_ns
+        self.step_wait_ns, self._wait_ns, self.least_wait_ns = self._wait_ns, 0, 0
         self.steps += 1
 
 

@@ -6,6 +6,7 @@
     clips.py      how much a video VAE needs
     room.py       how much is free
     awaiting.py   how many earlier ones still hold their activations
+    ahead.py      which of a trainer's next batches run whole without a meeting
     planner.py    asks the daemon which calls get a turn
     head.py       keeps a whole call from holding all its logits
 

@@ -74,6 +74,7 @@ class Limits:
     def __init__(self, module: nn.Module) -> None:
         self.transformer = AssumedTransformer.like(module)
         self.token_share = 1.0  # of its tokens that reach the layers, as after a speech frontend
+        self.operators = 0  # the most that a forward pass has run on sharded tensors
         self.exceeds_estimate: bool | None = None  # as a whole call with a cache has shown
         self.trained_weights = 0  # their number in the latest measured turn
         self.caches: weakref.WeakSet[object] = weakref.WeakSet()  # in the outputs of its turns
@@ -93,6 +94,7 @@ class Limits:
     ) -> None:
         """Notes the tokens of a split `call` and its `sizes`. The largest group has `ranks`."""
         self._latest_turn = next(_events)
+        self.operators = max(self.operators, call.operators)
         attended = max(call.attended_tokens, default=0)
         # Only planned attention shows how many tokens come of pixels. Without it, the counted ones
         # may be a small part of the call, such as a detector's queries.

@@ -17,6 +17,7 @@ from seqsync.torch._models.cost import AssumedTransformer, Cost, cost_of
 # Neither grows with the group. Long kernels hide a part, but such calls gain from a turn anyway.
 _TURN_NS = 10_000_000
 _OPERATOR_NS = 2_800_000
+_SHARDED_OPERATOR_NS = 200_000  # likewise, for any operator on a sharded tensor
 
 
 class TurnPlan(NamedTuple):
@@ -30,13 +31,19 @@ class TurnPlan(NamedTuple):
     only_measures: bool = False  # The call begins again after a forward pass.
 
 
-def cost_of_turn(transformer: AssumedTransformer, tokens: float, samples: int, size: int) -> Cost:
-    """Estimates the cost of a turn for the daemon. `size` is that of the arguments in bytes."""
+def cost_of_turn(
+    transformer: AssumedTransformer, tokens: float, samples: int, size: int, operators: int = 0
+) -> Cost:
+    """Estimates the cost of a turn for the daemon. `size` is that of the arguments in bytes.
+
+    A turn has shown so many `operators`. A model with a loop has far more than its weights suggest.
+    """
     if math.isinf(tokens):
         return Cost()
     counts = transformer.counts_of(tokens, samples)
     cost = cost_of(counts, size)
-    return cost._replace(overhead_ns=cost.overhead_ns + _TURN_NS + _OPERATOR_NS * counts.operators)
+    on_host = max(_OPERATOR_NS * counts.operators, _SHARDED_OPERATOR_NS * operators)
+    return cost._replace(overhead_ns=cost.overhead_ns + _TURN_NS + on_host)
 
 
 class Planner:

@@ -89,6 +89,8 @@ class Reach:
         self.shapes: dict[str, object] = {}  # see `_add_table`
         self.shared: dict[str, Any] = {}  # the containers that another thread uses too, by path
         self.unnamed: set[str] = set()  # the paths of large attributes that no call's code names
+        # Those of them to which only one attribute leads, each with its class and its name
+        self.attributes: dict[str, tuple[type, str]] = {}
         self.left_alone: set[Place] = set()  # since only another thread uses their containers
         self.classes: set[type] = set()  # of the objects that are no modules
         self.objects: dict[str, Any] = {}  # by path
@@ -115,6 +117,8 @@ class Reach:
         self._paths_of_large: dict[int, str] = {}  # by id
         self._of_threads = uses_of_threads()
         self._large_attributes: dict[str, Place] = {}  # by path
+        self._owners: dict[str, type] = {}  # of the tables of attributes, by path
+        self._found_again: set[str] = set()  # the paths of large containers with further names
         self._add_sharded_weights(module)
         self._add_modules("", module)
         self._pending.extend((f"argument {i}", x, 0) for i, x in enumerate(others))
@@ -127,6 +131,8 @@ class Reach:
                 del self.shared[path], self.large[path], self.places[path]
             elif sizes.is_large(self.large[path]):
                 self.unnamed.add(path)
+                if path not in self._found_again:
+                    self.attributes[path] = self._owners[table], name
 
     def _search(self) -> None:
         while self._pending:
@@ -153,16 +159,13 @@ class Reach:
             self._paths_of_large[id(x)] = path
             if is_shared:
                 self.shared[path] = x
-            if place and self._has_attributes(place[0]):
+            if place and place[0] in self._owners:
                 self._large_attributes[path] = place
+        else:
+            self._found_again.add(self._paths_of_large[id(x)])
         if place:
             self.places.setdefault(self._paths_of_large[id(x)], []).append(place)
         return True
-
-    def _has_attributes(self, path: str) -> bool:
-        """Returns whether the table at `path` has all attributes of a module or another object."""
-        table = self.objects[path]
-        return id(table) in self._seen_modules or (isinstance(table, Names) and table.names is None)
 
     def names_any(self, *attributes: str) -> bool:
         """Returns whether the script's code that was found names one of these `attributes`."""
@@ -216,6 +219,8 @@ class Reach:
                 for name, x in contents.read(table).items()
                 if name not in _OF_PYTORCH and not name.startswith(LASTING)
             }
+            if table is attributes or getattr(table, "names", ()) is None:  # It has all of them.
+                self._owners[path] = type(module)
             self._add_table(path, table, own, 0)
             buffers = compat.buffers_of(module)
             self._add_table(f"{path} buffers", buffers, dict(buffers.items()), 0)
@@ -326,6 +331,7 @@ class Reach:
         self._add_class(type(x), only_named=True)
         self.classes.add(type(x))
         if not path.startswith("function"):
+            self._owners[path] = type(x)
             self._add_table(path, Names(x, None), dict(vars(x)), depth)
         elif type(x) in _NAMESPACES or self._is_of_script(type(x).__module__):
             self._restricted(path, x)  # it may be the script's trainer, with all its data

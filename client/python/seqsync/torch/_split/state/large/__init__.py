@@ -9,10 +9,17 @@ So a rank cuts the entries into *chunks*, and pickles each chunk once. The chunk
 the container has the very same objects there, and nothing has changed inside them. The ranks keep
 each other's chunks between calls, and send only those that are new.
 
-Each pass still looks at all entries. A warning says when that becomes slow.
+Each pass still looks inside all entries. A warning says when that becomes slow.
 
 A container is not lent if it cannot be pickled, or if its tensors are too large. A pass then reads
 this rank's entries; see Note [Missed state] in reach.py.
+
+Note [Unread containers]
+A model may hold a data set that no call reads. If the model's code does not name the attribute,
+each pass notices whether it is read anyway, as by `getattr`. Until then, only the first call looks
+inside its entries. The container itself is still saved and lent. If the script has changed an entry
+in place, the other ranks have its earlier value in the one call that first reads it. Then
+state/operands.py raises if that matters.
 
 The files:
 

@@ -104,8 +104,11 @@ class Chunk:
         return [new if _needing_gradients(inside) else x for x, new, inside in triples]
 
 
-def chunks_of(path: str, saved: Any, earlier: list[Chunk]) -> list[Chunk]:
-    """Cuts the `saved` contents of a container into chunks, and reuses the valid `earlier` ones."""
+def chunks_of(path: str, saved: Any, earlier: list[Chunk], looks_inside: bool) -> list[Chunk]:
+    """Cuts the `saved` contents of a container into chunks, and reuses the valid `earlier` ones.
+
+    Unless it `looks_inside` the entries, a chunk with the very same ones counts as valid.
+    """
     items = list(itertools.chain(*saved.items())) if isinstance(saved, dict) else saved
     starts = [0]
     for size in _CHUNK_ITEMS:
@@ -116,7 +119,7 @@ def chunks_of(path: str, saved: Any, earlier: list[Chunk]) -> list[Chunk]:
         part = items[start:end]
         chunk = known.get((start, len(part)))
         is_same = chunk is not None and all(map(operator.is_, part, chunk.items))
-        if chunk is None or not is_same or chunk.has_changed():
+        if chunk is None or not is_same or (looks_inside and chunk.has_changed()):
             chunk = Chunk(path, start, part)
         chunks.append(chunk)
     return chunks

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import time
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
@@ -12,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from seqsync import _patches
 from seqsync.errors import warn
 from seqsync.torch._models.sending import contents
 from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, View
@@ -23,6 +25,7 @@ from seqsync.torch._transport.group import Group
 _LARGE = "a large container"  # with its path, it is a place at which the ranks may differ
 _KEPT_BYTES = 1 << 16  # a copy of a chunk with more tensors is made again for each pass
 _UNNAMED_BYTES = 1 << 24  # the most that is lent of a container which the call is unlikely to read
+_IMMUTABLE_TYPE = 1 << 8  # a flag of CPython
 _SLOW_SHARE = 0.1  # of a step
 _SLOW_SECONDS = 0.01
 _KINDS = defaultdict, OrderedDict, dict, deque, list, set, tuple, frozenset
@@ -36,6 +39,7 @@ class LargeCache:
     data: dict[bytes, bytes] = dataclasses.field(default_factory=dict)  # of all ranks, by digest
     copies: dict[Any, Chunk] = dataclasses.field(default_factory=dict)  # that passes have got
     edited: set[str] = dataclasses.field(default_factory=set)  # of those that a thread uses too
+    read: set[str] = dataclasses.field(default_factory=set)  # of those that no code names
     began_at: float | None = None  # the latest call
     seconds: float = 0  # that it has spent on large containers
     cpu_seconds: float = 0  # the same, without the time of other processes
@@ -61,6 +65,7 @@ class LargeState:
         self._cache = cache
         self._chunks: dict[str, list[Chunk]] = {}  # of the containers that can be lent, by path
         self._watched: list[Chunk] = []  # that have mutable objects inside
+        self._unread: dict[str, list[Chunk]] = {}  # instead; see Note [Unread containers]
         self._outlines: list[dict[str, _Outline]] = []  # of each rank, where the ranks differ
         self._data: dict[bytes, bytes] = {}
         self._differing: set[str] = set()  # the paths at which they do
@@ -70,21 +75,42 @@ class LargeState:
         with self._timed():
             mutable = {k: x for k, x in reach.large.items() if isinstance(x, sizes.MUTABLE)}
             self.snapshot = StateSnapshot(mutable)
-            for path, x in reach.large.items():
-                self._add(path, self.snapshot.saved[path] if path in mutable else list(x))
-        cache.chunks = self._chunks
+            cache.chunks = {
+                path: self._add(path, self.snapshot.saved[path] if path in mutable else list(x))
+                for path, x in reach.large.items()
+            }
         if share and reach.large:
             self._warn(share)
 
-    def _add(self, path: str, saved: Any) -> None:
-        cache = self._cache
-        chunks = chunks_of(path, saved, cache.chunks.get(path, []))
-        self._watched += [x for x in chunks if x.containers or x.opaque]
+    def _add(self, path: str, saved: Any) -> list[Chunk]:
+        earlier = self._cache.chunks.get(path, [])
+        is_unread = bool(earlier) and path in self._noticeable()
+        chunks = chunks_of(path, saved, earlier, looks_inside=not is_unread)
+        if is_unread:
+            self._unread[path] = chunks
+        else:
+            self._watched += [x for x in chunks if x.containers or x.opaque]
         limit = _UNNAMED_BYTES if path in self._reach.unnamed else SENT_BYTES
         if sum(x.nbytes for x in chunks) <= limit and all(x.encode() for x in chunks):
             self._chunks[path] = chunks
         for chunk in (x for x in chunks if not x.data):
             self.unsent |= chunk.tensors
+        return chunks
+
+    def _noticeable(self) -> dict[str, tuple[type, str]]:
+        """Returns the attributes that no pass has read so far, and whose reads can be noticed."""
+        attributes = self._reach.attributes.items()
+        return {k: x for k, x in attributes if k not in self._cache.read and _can_notice(*x)}
+
+    def _notice_read(self, attribute: tuple[type, str]) -> None:
+        """Begins to look inside the entries, before the pass can change one."""
+        paths = [path for path, x in self._reach.attributes.items() if x == attribute]
+        self._cache.read.update(paths)
+        for earlier in (x for path in paths for x in self._unread.pop(path, ())):
+            chunk = Chunk(earlier.path, earlier.start, earlier.items)
+            if earlier.data:
+                chunk.encode()
+            self._watched.append(chunk)
 
     def conflict(self) -> str | None:
         """Returns the path of a container that passes would change while another thread uses it.
@@ -180,7 +206,7 @@ class LargeState:
         """Returns an owner's chunk as it was at the call. A pass may have changed the last copy."""
         _, path, start, digest, _ = key
         copy = self._cache.copies.pop(key, None)
-        if copy is None or copy.has_changed():
+        if copy is None or (path not in self._unread and copy.has_changed()):
             copy = Chunk.decode(path, start, self._data[digest], device)
         if copy.nbytes <= _KEPT_BYTES:
             self._cache.copies[key] = copy
@@ -195,6 +221,9 @@ class LargeState:
             with self._timed():
                 self._save_changed(with_opaque)
                 swap = stack.enter_context(self.snapshot.installed(view, with_opaque))
+            for attribute in set(self._noticeable().values()):
+                notice = functools.partial(self._notice_read, attribute)
+                stack.enter_context(_patches.attribute_reads(*attribute, notice))
             try:
                 yield
             finally:
@@ -225,11 +254,13 @@ class LargeState:
         for chunk in self._watched:
             for path in self._unsaved(chunk.changed_containers(), chunk.containers):
                 self.snapshot.add(path, chunk.containers[path], chunk.saved[path])
+                self._cache.read.add(chunk.path)  # perhaps through `vars`
             if not (with_opaque and chunk.has_other_values()):
                 continue
             earlier = Chunk.decode(chunk.path, chunk.start, chunk.data, torch.device("cpu"))
             for path in self._unsaved(chunk.changed_opaque(earlier), chunk.opaque):
                 self.snapshot.add(path, chunk.opaque[path], contents.read(earlier.opaque[path]))
+                self._cache.read.add(chunk.path)
 
     def _unsaved(self, paths: Iterable[str], objects: dict[str, Any]) -> list[str]:
         """Returns those of `paths` whose objects no snapshot has, and notes that one now does."""
@@ -272,6 +303,12 @@ class LargeState:
             key="slow containers",
             scope=self._cache,
         )
+
+
+def _can_notice(kind: type, name: str) -> bool:
+    """Returns False for a built-in class, and for one that has its own use for the `name`."""
+    is_own = any(name in vars(base) for base in kind.__mro__)
+    return not (is_own or kind.__flags__ & _IMMUTABLE_TYPE)
 
 
 def _filled(empty: Any, saved: Any) -> Any:
