@@ -7,9 +7,10 @@ import importlib
 
 import pytest
 from support.seeds import seeds_from
-from support.split.auto import compare_in_drawn_memory
+from support.split.auto import compare_in_drawn_memory, routes_of_calls
 from support.split.drawn import Script, drawn
 from support.split.jobs import compare
+from support.split.restarts import with_random_restarts
 from support.versions import has
 
 pytestmark = pytest.mark.slow
@@ -91,6 +92,24 @@ def compare_in_framework(cases):
 )
 def test_frameworks(launch, drivers, first, count):
     launch(compare_in_framework, drawn(seeds_from(first, count), drivers))
+
+
+def compare_by_position(folder, cases):
+    """The daemons restart at random times, if there is a `folder` for them."""
+    with routes_of_calls() as routes:
+        _, runs = with_random_restarts(folder, 2, cases) if folder else compare(2, cases)
+    for (_, script), (split, plain, _) in zip(cases, runs, strict=True):
+        assert "long and whole" in plain and "long and whole" not in split, script
+    assert "." in routes
+
+
+@thorough
+@pytest.mark.parametrize("kind", ["trainer"])
+@pytest.mark.parametrize("first, restarts", [(40, False), (44, True)])
+def test_a_long_batch_at_each_position_of_a_step(launch, drivers, tmp_path, first, restarts):
+    fixed = {"accumulation": 4, "threshold": ""}
+    cases = drawn(seeds_from(first, 4), ["Trainer by position"], **fixed)
+    launch(compare_by_position, tmp_path if restarts else None, cases)
 
 
 @pytest.mark.parametrize(

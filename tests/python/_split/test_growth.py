@@ -544,6 +544,52 @@ def test_only_the_tail_of_a_history_is_sent(launch):
     assert launch(entries_pickled_in_a_step) == [7, 7]
 
 
+def read_by_its_name(job, size, first_step=0):
+    """No code names this attribute, and the call changes one of its entries."""
+
+    def gain_of(net):
+        sample = getattr(net, "".join(["sam", "ples"]))[-1]
+        sample.uses += 1
+        return sample.weight + sample.uses / 4
+
+    samples = list(map(Sample, numbers(job, size)))
+
+    def after_call(net):
+        job.log.append(samples[-1].uses)
+        samples.append(Sample(job.rank + len(samples) % 3))
+
+    train_with_gain(job, gain_of, first_step, after_call, samples=samples)
+
+
+def read_by_its_name_late(job, size):
+    read_by_its_name(job, size, first_step=2)
+
+
+def test_an_attribute_that_no_code_names_may_be_read_at_any_step(launch):
+    launch(compare, 2, cases("DDP", (300, 200), read_by_its_name, read_by_its_name_late))
+
+
+def looks_inside_entries():
+    set_variable(2)
+    job = Job("DDP")
+    model = job.wrap()
+    job.nets[0].manifest = Tokenizer(1, 0)
+    job.nets[0].manifest.rows = [{"seconds": x} for x in numbers(job, 1000)]
+    counts = []
+    for _ in range(2):
+        original = Chunk.changed_containers
+        with mock.patch.object(Chunk, original.__name__, autospec=True, side_effect=original) as x:
+            job.train(model, lambda x, _: error(model(x), x), steps=1)
+        counts.append(x.call_count)
+    assert "rows" not in vars(Tokenizer)
+    return counts
+
+
+def test_only_the_first_call_looks_inside_an_unread_attribute(launch):
+    for first, second in launch(looks_inside_entries):
+        assert first and not second
+
+
 def warnings_with_a_long_history():
     set_variable(2)
 

@@ -226,6 +226,16 @@ def test_the_questions_to_the_daemon():
     assert agreement.second_question([rank(), FITTING], first, [4, 1]).fits_whole == [False, False]
 
 
+@pytest.mark.parametrize("other, count", [(FITTING._replace(later_calls=2), 2), (rank(), 0)])
+def test_how_many_meetings_are_skipped(other, count):
+    assert agreement.meetings_to_skip([FITTING._replace(later_calls=3), other]) == count
+
+
+def test_the_longest_later_call_is_weighed_against_the_rest_of_the_step():
+    question = agreement.question_of_step(Cost(4), [Cost(2), Cost(90), Cost(3)], 4, group_size=3)
+    assert question == Question([Cost(90), Cost(9), Cost(9)], [True] * 3)
+
+
 def test_a_summary_keeps_its_fields_between_the_ranks():
     summary = Summary(size=5, was_too_large=True, peaks=Peaks(1, 2, 3), cost=Cost(4, overhead_ns=6))
     assert Summary.of(list(map(int, summary.numbers()))) == summary

@@ -48,14 +48,15 @@ def test_packed_weights_count_with_their_real_shapes():
 def plans():
     runtime = Context(nn.Linear(1, 1)).runtime
 
-    def ranks_of(model, tokens, fit=True, size=4):
+    def ranks_of(model, tokens, fit=True, size=4, operators=0):
         transformer, rates = model
-        costs = [cost_of_turn(transformer, count, 1, 16 * count) for count in tokens]
+        costs = [cost_of_turn(transformer, count, 1, 16 * count, operators) for count in tokens]
         calls = runtime.jobs.current.plan_turns(costs, rates, size, [fit] * 4, 0, 2)
         return [len(ranks) for ranks in calls]
 
     assert ranks_of(LLAMA_8B, [4096, 500, 500, 500]) == [1, 1, 1, 1]
     assert ranks_of(LLAMA_8B, [16384, 500, 500, 500]) == [4, 1, 1, 1]
+    assert ranks_of(LLAMA_8B, [16384, 500, 500, 500], operators=20_000) == [1, 1, 1, 1]
     assert ranks_of(LLAMA_8B, [32768] * 4) == [1, 1, 1, 1]
     assert ranks_of(LLAMA_8B, [10240] * 4, fit=False) == [2, 2, 2, 2]
     assert ranks_of(TINY_WAN, [256, 768] * 2, size=2) == [1, 1] * 2

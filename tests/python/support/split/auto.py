@@ -8,6 +8,7 @@ from unittest import mock
 import torch
 
 from seqsync.torch._split.model import watched
+from seqsync.torch._split.model.meetings import Meetings
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.short import room
@@ -29,6 +30,30 @@ def chosen_sizes():
 
     with mock.patch.object(WatchedModel, "count_call", count_call):
         yield sizes
+
+
+@contextlib.contextmanager
+def routes_of_calls():
+    """Yields a list with a letter for each training call. See Note [Looking ahead]."""
+    routes = []
+    have_all_come, count_call = Meetings.have_all_come, WatchedModel.count_call
+    has_met = False
+
+    def meet(meetings):
+        nonlocal has_met
+        has_met = True
+        return have_all_come(meetings)
+
+    def count(model, module, plan):
+        nonlocal has_met
+        if torch.is_grad_enabled():
+            routes.append("T" if plan.owners else "m" if has_met else ".")
+        has_met = False
+        count_call(model, module, plan)
+
+    with mock.patch.object(Meetings, "have_all_come", meet):
+        with mock.patch.object(WatchedModel, "count_call", count):
+            yield routes
 
 
 @contextlib.contextmanager

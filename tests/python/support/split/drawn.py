@@ -192,6 +192,13 @@ class Script:
         ranges = [(17, 40) if draw.random() < 0.6 else (41, LONGEST) for _ in range(batches)]
         return [draw.randint(*each) for each in ranges]
 
+    def lengths_by_position(self, rank, ranks):
+        draw = random.Random(f"{self.seed} {rank}")
+        for step, position in enumerate([0, *range(self.accumulation), None]):
+            for i in range(self.accumulation):
+                is_long = i == position and rank == step % ranks
+                yield LONGEST if is_long else draw.randint(17, 40)
+
     def __call__(self, job):
         train = drivers.FRAMEWORKS.get(self.driver, drivers.own_loop)
         with threshold(self.threshold):

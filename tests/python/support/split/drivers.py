@@ -42,6 +42,37 @@ def model_and_clips(script, job):
     return net, clips
 
 
+def train_on(job, net, batches, loss_of, **options):
+    """Has Trainer run through this rank's `batches`, in their order."""
+    import transformers
+
+    class Trainer(transformers.Trainer):
+        def get_train_dataloader(self):
+            return torch.utils.data.DataLoader([{"x": x} for x in batches], batch_size=None)
+
+        def compute_loss(self, model, inputs, **_):
+            return loss_of(model, inputs["x"])
+
+    with tempfile.TemporaryDirectory() as folder:
+        arguments = transformers.TrainingArguments(
+            folder, use_cpu=job.device.type == "cpu", report_to=[], save_strategy="no",
+            disable_tqdm=True, optim="sgd", learning_rate=0.1, num_train_epochs=1,
+            logging_steps=1, ddp_find_unused_parameters=False, **options,
+        )  # fmt: skip
+        trainer = Trainer(net, arguments)
+        trainer.remove_callback(transformers.PrinterCallback)
+        trainer.train()
+    job.log += [x["loss"] for x in trainer.state.log_history if "loss" in x]
+
+
+def with_long_batch_at_each_position(script, job, loss_of):
+    """A step with short batches follows those with a long one, which the ranks have in turn."""
+    net, _ = model_and_clips(script, job)
+    lengths = script.lengths_by_position(job.rank, dist.get_world_size())
+    batches = list(map(job.batch, lengths))
+    train_on(job, net, batches, loss_of, gradient_accumulation_steps=script.accumulation)
+
+
 def with_trainer(script, job, loss_of):
     import transformers
 
@@ -124,6 +155,7 @@ def with_lightning(script, job, loss_of):
 
 FRAMEWORKS = {
     "Trainer": with_trainer,
+    "Trainer by position": with_long_batch_at_each_position,
     "lightning": with_lightning,
     "pytorch_lightning": with_lightning,
 }

@@ -91,11 +91,12 @@ def with_random_restarts(folder, size, cases, device="cpu"):
     with Service(folder) as service, ThreadPoolExecutor(1) as pool:
         restarting = pool.submit(restart_at_random, service, stop)
         try:
-            compare(size, cases, device)
+            result = compare(size, cases, device)
         finally:
             stop.set()
         restarting.result()
         assert gate._restarts or dist.get_rank()
+    return result
 
 
 HABITS = (

@@ -1,0 +1,180 @@
+"""Under Trainer, micro-batches that fit skip their meeting, and a long one still gets its turn.
+
+A route is written as in Note [Looking ahead]: `m` for a meeting, `T` for a turn, `.` for neither.
+"""
+
+import functools
+import importlib
+import os
+import signal
+
+import pytest
+import torch
+import torch.distributed as dist
+from support.gpus import join
+from support.split.auto import routes_of_calls
+from support.split.drivers import train_on
+from support.split.jobs import PROBES, Net, compare, error, expecting
+from support.split.restarts import Service, is_split_rank_0
+from support.split.short import LanguageModel
+
+from seqsync._holds import gate
+
+pytestmark = pytest.mark.slow
+thorough = pytest.mark.thorough
+
+LONG, SHORT = 200, 20
+ACCUMULATION = 4
+POSITIONS = [0, 0, None, 1, 2, 3, None]  # of the long batch in each step
+ROUTES = ["m...", "mTm.", "m.Tm", "m..T", "m..."]  # after the first two steps
+
+
+@pytest.fixture(autouse=True)
+def _import_once():
+    importlib.import_module("transformers.trainer")
+
+
+def lengths_of(rank):
+    """The long batch is on rank 0 in even steps, and otherwise on rank 1."""
+    for step, position in enumerate(POSITIONS):
+        for i in range(ACCUMULATION):
+            yield LONG if i == position and rank == step % 2 else SHORT + rank + i
+
+
+def usual_loss(model, x, _number):
+    return error(model(x), x)
+
+
+def train(job, loss_of=usual_loss, make=Net, batch=None, **options):
+    """`loss_of` also gets the number of the micro-batch."""
+    torch.manual_seed(0)
+    net = make().to(job.device)
+    job.watch(net)
+    batches = [(batch or job.batch)(tokens) for tokens in lengths_of(job.rank)]
+    numbers = iter(range(2 * len(batches)))
+
+    def loss(model, x):
+        return loss_of(model, x, next(numbers))
+
+    with routes_of_calls() as routes:
+        train_on(job, net, batches, loss, gradient_accumulation_steps=ACCUMULATION, **options)
+    text = "".join(routes)
+    steps = [text[i : i + ACCUMULATION] for i in range(0, len(text), ACCUMULATION)]
+    PROBES["routes"] = steps[-len(ROUTES) :]
+
+
+def routes_in(value, *losses, device="cpu", **options):
+    loops = (functools.partial(train, loss_of=x, **options) for x in losses)
+    marks = {"whole": True, "warning": "larger inputs than the trainer's batch|comes between"}
+    _, runs = compare(value, [("Trainer", expecting(**marks)(x)) for x in loops], device)
+    return [(probes["routes"], warnings, probes) for probes, _, warnings in runs]
+
+
+def with_a_collective(model, x, _number):
+    tokens = torch.tensor(float(x.shape[1]))
+    dist.all_reduce(tokens)
+    return error(model(x), x) / tokens * x.shape[1]
+
+
+def always_doubled(model, x, _number):
+    return error(model(x.repeat(1, 2, 1)), 1)
+
+
+def enlarged_late(model, x, number):
+    is_enlarged = number >= 2 * ACCUMULATION + 1 and x.shape[1] < LONG
+    return error(model(x.repeat(1, 9, 1) if is_enlarged else x), 1)
+
+
+def test_a_long_batch_at_each_position(launch):
+    losses = usual_loss, with_a_collective, always_doubled, enlarged_late
+    for usual, with_collective, doubled, late in launch(routes_in, 2, *losses):
+        assert usual[:2] == with_collective[:2] == (ROUTES, [])
+        assert doubled[:2] == ([x.replace(".", "m") for x in ROUTES], [])
+        assert late[0] == ["m...", *["TTTT"] * 4]
+        assert len(late[1]) == 1
+
+
+def _with_crashes(folder):
+    with Service(folder) as service:
+
+        def loss_of(model, x, number):
+            if number in (9, 17, 21) and is_split_rank_0():  # each of which skips its meeting
+                service.restart(number % 8 // 4, signal.SIGKILL)
+            dist.barrier()
+            return error(model(x), x)
+
+        ((routes, _, _),) = routes_in(2, loss_of)
+        return routes, gate._restarts
+
+
+@thorough
+def test_a_daemon_crashes_among_skipped_calls(launch, tmp_path):
+    assert launch(_with_crashes, tmp_path) == [(ROUTES, 3)] * 2
+
+
+def _with_a_signal():
+    numbers, handled = [], []
+
+    def handler(*_):
+        dist.barrier()
+        handled.append(numbers[-1])
+
+    def loss_of(model, x, number):
+        numbers.append(number)
+        if number == 4 * ACCUMULATION + 1 and "SEQSYNC_SPLIT" in os.environ:
+            signal.raise_signal(signal.SIGUSR1)
+        return error(model(x), x)
+
+    signal.signal(signal.SIGUSR1, handler)
+    ((routes, _, _),) = routes_in(2, loss_of)
+    return routes, handled
+
+
+@thorough
+def test_a_handler_waits_for_the_average_although_one_group_skips_all_meetings(launch):
+    routes, handled = zip(*launch(_with_a_signal, workers=4), strict=True)
+    assert (routes[0], routes[2]) == (ROUTES, ["m..."] * len(ROUTES))
+    assert handled == ([5 * ACCUMULATION - 1],) * 4
+
+
+class Predictor(LanguageModel):
+    def forward(self, x):
+        return super().forward(x)
+
+
+def _with_large_logits(folder):
+    join(folder)
+
+    def loss_of(model, ids, _number):
+        PROBES["steps"] = [PROBES.setdefault("logits", [])]
+        return model(ids)[0]
+
+    def batch(tokens):
+        return torch.randint(4096, (1, tokens), device="cuda")
+
+    ((routes, _, probes),) = routes_in(2, loss_of, device="cuda", make=Predictor, batch=batch)
+    return routes, probes["logits"][-ACCUMULATION:]
+
+
+@thorough
+def test_a_skipped_call_defers_its_logits(gpus, tmp_path):
+    for routes, kinds in gpus(_with_large_logits, tmp_path):
+        assert routes[-1] == "m..."
+        assert "Tensor" not in kinds
+
+
+def _with_a_second_start():
+    """Trainer loads its batches again, amid a step whose later meetings were to be skipped."""
+
+    def loss_of(model, x, number):
+        if number == 2 * ACCUMULATION + 1:
+            raise torch.OutOfMemoryError("CUDA out of memory.")
+        return error(model(x), x)
+
+    options = {"auto_find_batch_size": True, "per_device_train_batch_size": 4}
+    return routes_in(2, loss_of, **options)[0][0]
+
+
+@thorough
+def test_auto_find_batch_size(launch):
+    assert launch(_with_a_second_start) == [ROUTES] * 2
