@@ -35,10 +35,11 @@ def _import_once():
 
 
 def lengths_of(rank):
-    """The long batch is on rank 0 in even steps, and otherwise on rank 1."""
+    """After the first step, the long batch is on rank 0 in even steps, and otherwise on rank 1."""
     for step, position in enumerate(POSITIONS):
         for i in range(ACCUMULATION):
-            yield LONG if i == position and rank == step % 2 else SHORT + rank + i
+            is_long = i == position and (rank == step % 2 or step == 0)
+            yield LONG if is_long else SHORT + rank + i
 
 
 def usual_loss(model, x, _number):
@@ -58,9 +59,8 @@ def train(job, loss_of=usual_loss, make=Net, batch=None, **options):
 
     with routes_of_calls() as routes:
         train_on(job, net, batches, loss, gradient_accumulation_steps=ACCUMULATION, **options)
-    text = "".join(routes)
-    steps = [text[i : i + ACCUMULATION] for i in range(0, len(text), ACCUMULATION)]
-    PROBES["routes"] = steps[-len(ROUTES) :]
+    last = "".join(routes[-ACCUMULATION * len(ROUTES) :])
+    PROBES["routes"] = [last[i : i + ACCUMULATION] for i in range(0, len(last), ACCUMULATION)]
 
 
 def routes_in(value, *losses, device="cpu", **options):

@@ -101,6 +101,8 @@ def on_function(func: Function, args: Sequence[object], kwargs: Kwargs) -> Any:
         if keywords:
             kwargs = dict(kwargs)
             args = (kwargs.pop(min(keywords)),)
+    if running.call and not entry.query:
+        running.call.operators += 1
     try:
         return dispatch(func, args, kwargs, entry.name, rule, entry.writes, entry.query)
     except Exception as error:
@@ -145,8 +147,6 @@ def dispatch(
         args, kwargs = each_tensor((args, kwargs), views.as_before)
     signature = None
     call = running.call
-    if call and not query:
-        call.operators += 1
     if call and rule and not writes:
         op = Op(name, func, args, kwargs, call)
         operands: list[Tensor] = []
