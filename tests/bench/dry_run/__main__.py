@@ -6,13 +6,14 @@ import sys
 import conftest
 from result_rows import argument_parser, finish, print_rows
 
-from dry_run import costs, million, published, ranks, report, turns, workloads
+from dry_run import accumulation, costs, million, published, ranks, report, turns, workloads
 
 
 def main():
     parser = argument_parser("dry-run", __doc__)
     others = {
         **dict.fromkeys(workloads.jobs(), turns.run),
+        "accumulation": accumulation.run,
         **dict.fromkeys(published.MEASUREMENTS, published.run),
         **dict.fromkeys(("trl-0.6b", "trl-8b", "million"), million.run),
     }

@@ -3,6 +3,7 @@
 The plain run also gets the samples of an epoch sorted by length, which balances its ranks.
 """
 
+import contextlib
 import functools
 import gc
 import os
@@ -38,10 +39,10 @@ class Traced(NamedTuple):
 def run(name):
     """Yields the rows of a job."""
     comparison = workloads.jobs()[name]
-    plain, token_bytes = _plain_seconds(comparison)
-    job = _job(comparison, [step for row in comparison.rows for _, step in row.steps])
-    train = functools.partial(_split, comparison, token_bytes)
-    by_step = list(zip(*ranks.run(job, train=train, memory_mib=H100_MIB), strict=True))
+    plain, token_bytes = plain_seconds(comparison)
+    job = job_of(comparison, [step for row in comparison.rows for _, step in row.steps])
+    split = functools.partial(_split, comparison, token_bytes)
+    by_step = list(zip(*ranks.run(job, train=split, memory_mib=H100_MIB), strict=True))
 
     def mean_plain_step(steps):
         return sum(weight * plain[step] for weight, step in steps if weight)
@@ -51,7 +52,7 @@ def run(name):
         after = 0
         for (weight, step), by_rank in zip(row.steps, remaining, strict=False):
             if weight:
-                seconds = _seconds(job, by_rank)
+                seconds = seconds_of(job, by_rank)
                 after += weight * seconds
                 times = f"{seconds:.2f} s, plain {plain[step]:.2f} s"
                 print(f"{weight:7.1%} {step} on {by_rank[0].plan} ranks: {times}")
@@ -67,28 +68,28 @@ def run(name):
         yield exact_row(label, max(others) / in_turns, "ratio", comparison.peak)
 
 
-def _job(comparison, steps):
+def job_of(comparison, steps):
     """The first step teaches seqsync the model, and the second ends FSDP2's first replay."""
     first = comparison.first
     batches = [first, first, *steps]
     return Job(comparison.model, batches, len(first), has_fsdp=comparison.has_fsdp, depth=DEPTH)
 
 
-def _plain_seconds(comparison):
+def plain_seconds(comparison):
     """Returns the time of each step, and the bytes that a layer saves for a token.
 
     A plain step does not depend on earlier ones, so each runs only once.
     """
     weighted = (each for row in comparison.rows for each in (*row.steps, *row.sorted_steps))
     steps = list(dict.fromkeys(step for weight, step in weighted if weight))
-    job = _job(comparison, steps)
+    job = job_of(comparison, steps)
     results = ranks.run(job, train=functools.partial(_plain, comparison))
     traced, token_bytes = zip(*results, strict=True)
     by_step = zip(steps, *traced, strict=True)
-    return {step: _seconds(job, by_rank) for step, *by_rank in by_step}, max(token_bytes)
+    return {step: seconds_of(job, by_rank) for step, *by_rank in by_step}, max(token_bytes)
 
 
-def _seconds(job, by_rank):
+def seconds_of(job, by_rank):
     """Leaves out cuDNN's plans. Here each plain step builds some, but an epoch repeats lengths."""
     return Figures(job, [Run([x.operations]) for x in by_rank]).seconds(operations.without_plans)
 
@@ -100,12 +101,13 @@ def without_checks_of_operands():
 
 def _plain(comparison, job):
     model, blocks = full_depth.build(job, comparison.has_checkpoints)
-    traced = _train(job, model)
+    traced = train(job, model)
     tokens = 8192
     return traced, full_depth.saved_by_layer(blocks, job.model.script(model, tokens)) / tokens
 
 
-def _split(comparison, token_bytes, job):
+@contextlib.contextmanager
+def split_model(comparison, token_bytes, job):
     os.environ.update(mock_gpu.settings(longest_index=LONGEST_INDEX))
     set_variable(comparison.split)
     model, _ = full_depth.build(job, comparison.has_checkpoints)
@@ -115,10 +117,15 @@ def _split(comparison, token_bytes, job):
         ranks.planned_as_whole(job, model, ranks.parameters(model)),
         full_depth.predicting_more(token_bytes * (job.model.layers - job.depth)),
     ):
-        return _train(job, model)
+        yield model
 
 
-def _train(job, model):
+def _split(comparison, token_bytes, job):
+    with split_model(comparison, token_bytes, job) as model:
+        return train(job, model)
+
+
+def train(job, model):
     """Returns the steps after the warm-up."""
     warnings.filterwarnings("ignore", "FSDP2-wrapped module")
     reference = host.Reference()
@@ -127,7 +134,8 @@ def _train(job, model):
     traced = []
 
     def plan(planner, costs, fits_whole, *others):
-        if not traced:  # Turns for the further, equal batches would double the benchmark's time.
+        # Turns for the further, equal batches would double the benchmark's time.
+        if job.warm_up and not traced:
             fits_whole = [rank % workloads.GROUP > 1 for rank in range(len(costs))]
         plans.append(original(planner, costs, fits_whole, *others))
         return plans[-1]

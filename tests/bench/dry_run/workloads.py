@@ -10,6 +10,7 @@ import functools
 import random
 from typing import NamedTuple
 
+import torch
 from result_rows import ESTIMATE_SPREAD, Target
 
 from dry_run import models
@@ -45,6 +46,49 @@ class Clips(models.Wan):
         return super().script(model, frames)
 
 
+class _Block(torch.nn.Module):
+    def __init__(self, width):
+        super().__init__()
+        self.qkv = torch.nn.Sequential(torch.nn.LayerNorm(width), torch.nn.Linear(width, 3 * width))
+        self.out = torch.nn.Linear(width, width)
+
+    def forward(self, x):
+        q, k, v = self.qkv(x).unflatten(-1, (3, -1, 64)).permute(2, 0, 3, 1, 4)
+        y = torch.nn.functional.scaled_dot_product_attention(q, k, v)
+        return x + self.out(y.transpose(1, 2).flatten(2)).tanh()
+
+
+class _Recurrent(torch.nn.Module):
+    def __init__(self, layers, width):
+        super().__init__()
+        self.blocks = torch.nn.ModuleList(_Block(width) for _ in range(layers))
+
+    def forward(self, clip):
+        memory = 0
+        for frame in clip.unbind(1):
+            memory = memory + frame
+            for block in self.blocks:
+                memory = block(memory)
+        return memory
+
+
+@dataclasses.dataclass
+class Tracker:
+    """Runs narrow layers for one frame after another, as SAM 2 does. A batch is a frame's size."""
+
+    layers: int = 3
+    frames: int = 16
+    width: int = 256
+
+    def build(self, layers):
+        model = _Recurrent(layers, self.width)
+        return model, model.blocks
+
+    def script(self, model, tokens):
+        clip = models.zeros(1, self.frames, tokens, self.width)
+        return lambda: model(clip).float().square().mean()
+
+
 class Row(NamedTuple):
     title: str
     target: Target  # over the plain run
@@ -53,7 +97,7 @@ class Row(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    model: Documents | Clips
+    model: Documents | Clips | Tracker
     split: str  # the value of the variable
     first: Step  # of the warm-up
     rows: list[Row]
@@ -134,7 +178,17 @@ def jobs():
     with_fsdp = Row("equal batches of 32k, FSDP2", Target(1.25, 1.282, 0.12), equal(32 * K))
     with_lora = Row("equal batches of 32k, a LoRA", Target(1.12, 1.341, HOST_SPREAD), equal(32 * K))
     on_two_nodes = Row(f"{short}, two nodes", short_target, equal(8 * K, 16))
+    large_frames = one_long(8 * K, K, 4)
+    small = "many small operators, one large clip"
+    trackers = {
+        split: Comparison(
+            Tracker(), split, large_frames, [Row(small, target, [(1, large_frames)])], False, False
+        )
+        for split, target in {"auto": Target(1.03), "4": Target(None)}.items()
+    }
     return {
+        "turns-tracker": trackers["auto"],
+        "turns-tracker-4": trackers["4"],
         "turns-auto": Comparison(llama, "auto", one_long(K, 16), with_auto),
         "turns-pairs": Comparison(
             llama, "auto", one_long(10 * K, 16), [in_pairs], has_checkpoints=False

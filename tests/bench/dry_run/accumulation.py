@@ -1,0 +1,160 @@
+"""A Trainer with gradient accumulation, whose ranks meet only once in a step of the plain run.
+
+So many micro-batches would take too long to trace. Some lengths are traced, whole and in a turn,
+and the others are interpolated. seqsync's own decision and the daemon then route each micro-batch.
+"""
+
+import dataclasses
+import functools
+import os
+import random
+from typing import NamedTuple
+from unittest import mock
+
+import numpy
+import torch
+from result_rows import Target, exact_row
+
+from dry_run import ranks, turns, workloads
+from dry_run.workloads import GROUP, HOST_SPREAD, K
+from seqsync.torch._internals import tree
+from seqsync.torch._split.calls import beginning, facts, skipping
+from seqsync.torch._split.decision import agreement
+from seqsync.torch._split.model import watched
+from seqsync.torch._split.short.ahead import Ahead
+
+WHOLE = 16, 512, 2 * K, 8 * K, 16 * K, 32 * K
+IN_TURNS = 4 * K, 16 * K, 32 * K
+MICRO_BATCHES = 480  # of each rank
+# By the longest document and the accumulation
+TARGETS = {
+    (8 * K, 4): Target(1.10, None, HOST_SPREAD),
+    (8 * K, 8): Target(1.05, None, HOST_SPREAD),
+    (8 * K, 16): Target(1.03, None, HOST_SPREAD),
+    (32 * K, 4): Target(0.67, None, HOST_SPREAD),
+    (32 * K, 8): Target(0.76, None, HOST_SPREAD),
+    (32 * K, 16): Target(0.91, None, HOST_SPREAD),
+}
+COMPARISON = workloads.Comparison(
+    workloads.Documents(),
+    "auto",
+    workloads.one_long(32 * K, 16),
+    [workloads.Row("", None, [(1, (tokens,) * GROUP) for tokens in WHOLE])],
+    has_fsdp=False,
+)
+
+
+class Times(NamedTuple):
+    """Holds the seconds of the traced lengths."""
+
+    whole: list[float]
+    in_turns: list[float]  # on all ranks
+
+    def of_whole(self, tokens):
+        return numpy.interp(tokens, WHOLE, self.whole)
+
+    def of_turn(self, tokens, size):
+        """A smaller group has the host's time of the largest, and that one's best efficiency."""
+        on_gpus = self.of_whole(tokens) * self.in_turns[-1] / self.whole[-1] * GROUP / size
+        return max(numpy.interp(tokens, IN_TURNS, self.in_turns), on_gpus)
+
+
+def run(name):
+    plain, token_bytes = turns.plain_seconds(COMPARISON)
+    job = turns.job_of(COMPARISON, [workloads.one_long(tokens, 16) for tokens in IN_TURNS])
+    train = functools.partial(_trace_and_route, token_bytes)
+    traced, routes = zip(*ranks.run(job, train=train, memory_mib=turns.H100_MIB), strict=True)
+    seconds = [turns.seconds_of(job, by_rank) for by_rank in zip(*traced, strict=True)]
+    count = len(IN_TURNS)
+    without = Times(list(plain.values()), [])
+    shortest = seconds[count]  # which follows each traced turn, on the other ranks
+    with_auto = Times(seconds[count:], [x - shortest for x in seconds[:count]])
+    print(f"whole {WHOLE}: {numpy.round(with_auto.whole, 2)} s, plain {numpy.round(without[0], 2)}")
+    print(f"in turns {IN_TURNS}: {numpy.round(with_auto.in_turns, 2)} s")
+    for (longest, accumulation), target in TARGETS.items():
+        batches = _draw(longest)
+        title = f"{name}: documents up to {longest // K}k, accumulation {accumulation}"
+        before = _seconds(batches, [None] * len(batches), accumulation, without)
+        in_trainer = _seconds(batches, routes[0][longest, accumulation], accumulation, with_auto)
+        in_own_loop = _seconds(batches, routes[0][longest, 1], accumulation, with_auto)
+        yield exact_row(
+            f"{title}, Trainer over the plain run", in_trainer / before, "ratio", target
+        )
+        yield exact_row(f"{title}, another loop over that", in_own_loop / before, "ratio")
+
+
+def _draw(longest):
+    """Returns the tokens of all ranks for each micro-batch."""
+    draw = functools.partial(workloads.draw_document, random.Random(0), longest)
+    return [[draw() for _ in range(GROUP)] for _ in range(MICRO_BATCHES)]
+
+
+def _seconds(batches, routes, accumulation, times):
+    """A route has the ranks for each rank's batch, or is None without a meeting.
+
+    Trainer waits for its GPU after each micro-batch, so a meeting waits for the slowest one.
+    """
+    clocks = numpy.zeros(GROUP)
+    for number, (tokens, route) in enumerate(zip(batches, routes, strict=True)):
+        if route or number % accumulation == 0:
+            clocks[:] = clocks.max()
+        for rank, size in enumerate(route or [1] * GROUP):
+            first = rank // size * size
+            added = times.of_turn(tokens[rank], size) if size > 1 else times.of_whole(tokens[rank])
+            clocks[first : first + size] += added
+    return clocks.max()
+
+
+def _trace_and_route(token_bytes, job):
+    with turns.split_model(COMPARISON, token_bytes, job) as model:
+        with mock.patch.dict(os.environ, SEQSYNC_SPLIT_ABOVE="16"):
+            traced = turns.train(job, model)
+        whole = dataclasses.replace(job, batches=[(x,) * GROUP for x in WHOLE], warm_up=0)
+        traced += turns.train(whole, model)
+        if torch.distributed.get_rank():
+            return traced, None
+        (watching,) = watched.models()
+        tree.share()
+        rows = [*TARGETS, (8 * K, 1), (32 * K, 1)]
+        return traced, {row: list(_routes(watching, _draw(row[0]), row[1])) for row in rows}
+
+
+def _routes(model, batches, accumulation):
+    """Decides for all ranks, as `beginning.begin` does for one."""
+    for start in range(0, len(batches), accumulation):
+        step = [list(map(_inputs, tokens)) for tokens in batches[start : start + accumulation]]
+        aheads = [Ahead() for _ in range(GROUP)]
+        for ahead, own in zip(aheads, zip(*step, strict=True), strict=True):
+            ahead.begin_step(own)
+        skips = 0
+        for of_ranks in step:
+            for ahead in aheads:
+                ahead.begin_batch()
+            if skips:
+                skips -= 1
+                yield None
+                continue
+            summaries = list(map(functools.partial(_summary, model), aheads, of_ranks))
+            skips = agreement.meetings_to_skip(summaries)
+            yield beginning._ranks_of_calls(model, model.module, summaries)
+
+
+def _inputs(tokens):
+    ids = torch.empty(1, tokens, dtype=torch.long, device="cuda")
+    return {"input_ids": ids, "labels": ids}
+
+
+def _summary(model, ahead, inputs):
+    model.short_calls.ahead = ahead
+    shape = skipping._shape_of(model, inputs)
+    own = facts.assess(model, model.module, inputs, shape, in_trainer=True)
+    cost = facts.cost_for_balance(model, model.module, own, shape)
+    later = skipping.later_calls(model, model.module, inputs, cost) if own.fit.is_whole else []
+    return agreement.Summary(
+        size=1,
+        fits_whole=own.fit.is_whole,
+        least_ranks=own.fit.least_ranks or GROUP,
+        later_calls=len(later),
+        peaks=own.peaks,
+        cost=cost,
+    )
