@@ -178,7 +178,7 @@ def jobs():
     with_fsdp = Row("equal batches of 32k, FSDP2", Target(1.25, 1.282, 0.12), equal(32 * K))
     with_lora = Row("equal batches of 32k, a LoRA", Target(1.12, 1.341, HOST_SPREAD), equal(32 * K))
     on_two_nodes = Row(f"{short}, two nodes", short_target, equal(8 * K, 16))
-    large_frames = one_long(8 * K, K, 4)
+    large_frames = one_long(32 * K, 8 * K, 4)
     small = "many small operators, one large clip"
     trackers = {
         split: Comparison(

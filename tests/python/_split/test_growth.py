@@ -556,7 +556,7 @@ def read_by_its_name(job, size, first_step=0):
 
     def after_call(net):
         job.log.append(samples[-1].uses)
-        samples.append(Sample(job.rank + len(samples) % 3))
+        samples[-1].weight += job.rank / 2
 
     train_with_gain(job, gain_of, first_step, after_call, samples=samples)
 
@@ -567,6 +567,9 @@ def read_by_its_name_late(job, size):
 
 def test_an_attribute_that_no_code_names_may_be_read_at_any_step(launch):
     launch(compare, 2, cases("DDP", (300, 200), read_by_its_name, read_by_its_name_late))
+
+
+CHUNKS_OF_1000 = 3 + 14 + 8
 
 
 def looks_inside_entries():
@@ -585,9 +588,9 @@ def looks_inside_entries():
     return counts
 
 
-def test_only_the_first_call_looks_inside_an_unread_attribute(launch):
+def test_later_calls_look_inside_an_unread_attribute_only_once(launch):
     for first, second in launch(looks_inside_entries):
-        assert first and not second
+        assert first > 4 * second == 4 * CHUNKS_OF_1000
 
 
 def warnings_with_a_long_history():

@@ -6,15 +6,19 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from support.split.jobs import PROBES, Job, compare, error, expecting
+from support.split.auto import routes_of_calls
+from support.split.jobs import PROBES, Job, Net, compare, error, expecting
 from support.split.short import LONG
 from support.split.variable import set_variable
+from support.versions import needs
 
+from seqsync.torch._split.decision import fitting
 from seqsync.torch._split.model.meetings import Meetings
+from seqsync.torch._split.model.watched import MARK
 from seqsync.torch._split.reporting import training as training_module
 from seqsync.torch._split.short import room
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, needs("torch", "2.9", "the count of activations")]
 
 # The lengths of each rank's micro-batches, in each step
 STEPS = [
@@ -58,6 +62,39 @@ def _waits_by_step(calls):
 def test_an_extra_micro_batch_waits_for_no_rank(launch, calls):
     common = [[True] * calls * min(map(len, lengths)) for lengths in STEPS]
     assert launch(_waits_by_step, calls) == [common] * 2
+
+
+def _waits_after_a_measurement():
+    """The ranks have different numbers of micro-batches, and their first call begins again."""
+    fitting._TIGHT = 1e30
+    set_variable("auto")
+    job = Job("DDP")
+    with routes_of_calls() as routes:
+        accumulate(job, job.wrap(), [LONG] * (2 - job.rank))
+    return routes
+
+
+def test_a_call_that_begins_again_is_no_extra_micro_batch(launch):
+    assert launch(_waits_after_a_measurement) == [["T"], ["T"]]
+
+
+def _operators_of_a_loop(repeats):
+    class Looping(Net):
+        def forward(self, x):
+            for _ in range(repeats):
+                x = super().forward(x)
+            return x
+
+    set_variable("auto")
+    job = Job("DDP")
+    model = job.wrap(Looping)
+    accumulate(job, model, [LONG])
+    return vars(model.module)[MARK].short_calls.limits(model.module, True).operators
+
+
+def test_a_turn_counts_the_operators_of_a_loop(launch):
+    once, _ = launch(_operators_of_a_loop, 1)
+    assert launch(_operators_of_a_loop, 5)[0] > 4 * once > 40
 
 
 def _lines_about_waits(seconds_of_wait, free_bytes):

@@ -226,9 +226,18 @@ def test_the_questions_to_the_daemon():
     assert agreement.second_question([rank(), FITTING], first, [4, 1]).fits_whole == [False, False]
 
 
-@pytest.mark.parametrize("other, count", [(FITTING._replace(later_calls=2), 2), (rank(), 0)])
+@pytest.mark.parametrize(
+    "other, count",
+    [
+        (FITTING._replace(later_batches=3, later_calls=2), 2),
+        (FITTING._replace(later_batches=2, later_calls=2), 1),
+        (FITTING, 0),
+        (rank(later_batches=3), 0),
+    ],
+)
 def test_how_many_meetings_are_skipped(other, count):
-    assert agreement.meetings_to_skip([FITTING._replace(later_calls=3), other]) == count
+    own = FITTING._replace(later_batches=3, later_calls=3)
+    assert agreement.meetings_to_skip([own, other]) == count
 
 
 def test_the_longest_later_call_is_weighed_against_the_rest_of_the_step():

@@ -5,6 +5,7 @@ A route is written as in Note [Looking ahead]: `m` for a meeting, `T` for a turn
 
 import functools
 import importlib
+import math
 import os
 import signal
 
@@ -19,6 +20,7 @@ from support.split.restarts import Service, is_split_rank_0
 from support.split.short import LanguageModel
 
 from seqsync._holds import gate
+from seqsync.torch._split.short.demand import Demand
 
 pytestmark = pytest.mark.slow
 thorough = pytest.mark.thorough
@@ -94,6 +96,20 @@ def test_a_long_batch_at_each_position(launch):
         assert len(late[1]) == 1
 
 
+def _with_auto():
+    of_whole = Demand.bytes_of_whole
+
+    def bytes_of_whole(demand, tokens, *others):
+        return of_whole(demand, tokens, *others) if tokens < LONG else math.inf
+
+    Demand.bytes_of_whole = bytes_of_whole
+    return routes_in("auto", usual_loss)[0][:2]
+
+
+def test_auto_splits_the_batch_that_does_not_fit(launch):
+    assert launch(_with_auto) == [(ROUTES, [])] * 2
+
+
 def _with_crashes(folder):
     with Service(folder) as service:
 
@@ -131,10 +147,11 @@ def _with_a_signal():
 
 
 @thorough
-def test_a_handler_waits_for_the_average_although_one_group_skips_all_meetings(launch):
-    routes, handled = zip(*launch(_with_a_signal, workers=4), strict=True)
-    assert (routes[0], routes[2]) == (ROUTES, ["m..."] * len(ROUTES))
-    assert handled == ([5 * ACCUMULATION - 1],) * 4
+@pytest.mark.parametrize("workers", [2, 4])
+def test_a_handler_waits_for_the_average(launch, workers):
+    routes, handled = zip(*launch(_with_a_signal, workers=workers), strict=True)
+    assert routes[::2] == (ROUTES, ["m..."] * len(ROUTES))[: workers // 2]
+    assert handled == ([5 * ACCUMULATION - 1],) * workers
 
 
 class Predictor(LanguageModel):

@@ -44,21 +44,20 @@ def note_prediction(
     model.short_calls.found_limits[module] = FoundLimit(most, int(allowed), type(module).__name__)
 
 
-def has_needed_turn(model: WatchedModel) -> bool:
-    """Returns True if the user must keep the variable for this rank's batches, or may have to."""
-    too_long = Reason.LITTLE_MARGIN, Reason.TOO_LARGE, Reason.ABOVE_LIMIT
-    return not (model.run.is_auto and model.short_calls.reasons.isdisjoint(too_long))
-
-
 def before_step() -> None:
     _report_limit()
-    lost_enough = max(_LOST_NS, _LOST_SHARE * training.steps * training.usual_step_ns)
+    _report_waits()
+
+
+def _report_waits() -> None:
+    if training.lost_ns < max(_LOST_NS, _LOST_SHARE * training.steps * training.usual_step_ns):
+        return
     models = watched.models()
-    if models and training.least_wait_ns and training.lost_ns > lost_enough:
+    if models and not any(x.short_calls.has_needed_turn or not x.run.is_auto for x in models):
         models[0].run.report(
             "costs over a tenth of the time, since the ranks wait for each other at every "
-            "micro-batch, and no batch has needed a turn so far; sort or pack the samples by "
-            "length, or unset the variable if the longest ones fit too"
+            "micro-batch. No batch of this group has needed a turn so far; sort or pack the "
+            "samples by length, or unset the variable if the longest ones fit too"
         )
 
 

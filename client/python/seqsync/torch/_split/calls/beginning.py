@@ -20,7 +20,7 @@ from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split.backward import weight_hooks
-from seqsync.torch._split.calls import advice, facts, large_arguments, rule, skipping
+from seqsync.torch._split.calls import facts, large_arguments, rule, skipping
 from seqsync.torch._split.calls.rule import TrainerStep
 from seqsync.torch._split.decision import agreement
 from seqsync.torch._split.decision.agreement import Summary
@@ -73,7 +73,7 @@ def begin(
         model.weights.local_gradients.check()
     inputs = by_name(module.forward, args, kwargs)
     if model.short_calls.ahead.skipped and _is_trainers_call(state, model, module, step):
-        _await_average(model)
+        signals.await_average(model.reducer.will_average())
         plan = skipping.plan_without_meeting(model, module, inputs)
         return Whole(Why(Reason.AGREED_EARLIER), plan)
     model.short_calls.ahead.agree_on([])
@@ -88,15 +88,9 @@ def begin(
 def _is_trainers_call(
     state: CallState, model: WatchedModel, module: nn.Module, step: TrainerStep | None
 ) -> bool:
-    """Returns whether the call trains on a trainer's batch, and would wait for no other rank."""
+    """Returns whether the call trains a trainer's model, whose passes have no collectives."""
     is_main = step is not None and step.main is model and module is model.module
     return is_main and torch.is_grad_enabled() and not (state.offer or model.communicates)
-
-
-def _await_average(model: WatchedModel) -> None:
-    """See Note [Signals with several groups] in waiting/signals.py."""
-    if model.has_several_groups and not model.communicates:
-        signals.await_average(model.reducer.will_average())
 
 
 def _have_all_come(model: WatchedModel) -> bool:
@@ -175,13 +169,12 @@ def _agree(
 
     summaries = list(map(Summary.of, model.meetings.meet(Meeting.CALL, 0, *summary.numbers())))
     signals.postpone()  # all ranks of the meeting are here at the same time
+    skipped = later[: agreement.meetings_to_skip(summaries)]
     if not state.offer:
-        _await_average(model)
-        model.meetings.note_averages(summary.will_average, [x.will_average for x in summaries])
-        training.least_wait_ns = min(x.wait_ns for x in summaries)
+        _note_meeting(model, summaries, skips_meetings=bool(skipped))
     if not _are_worth_turns(model, summaries):
         return Whole(Why(Reason.NO_LONG_INPUT))
-    model.short_calls.ahead.agree_on(later[: agreement.meetings_to_skip(summaries)])
+    model.short_calls.ahead.agree_on(skipped)
     retry, model.failures.retry = model.failures.retry, None
     plan = retry.plan if retry else _plan(model, module, summaries)
     for smaller in model.smaller_groups.values():
@@ -192,6 +185,8 @@ def _agree(
         detail = large_arguments.largest(inputs) if reason is Reason.LARGE_ARGUMENTS else ""
         return Whole(Why(reason, detail), plan)
 
+    if training.steps and not any(x.is_unmeasured or x.is_tight for x in summaries):
+        model.short_calls.has_needed_turn |= torch.is_grad_enabled()
     runtime = model.runtime_for(len(plan.sizes))
     state.rewind = model.failures.rewinder() if model.failures.can_restart() else None
     options = _options(
@@ -207,6 +202,15 @@ def _agree(
     if not retry:  # The other groups have made this check with the first attempt, and have gone on.
         _check_threads(model, saved, is_second_attempt=any(x.has_result for x in summaries))
     return _in_turns(state, model, saved, plan, summaries, retry)
+
+
+def _note_meeting(model: WatchedModel, summaries: Sequence[Summary], skips_meetings: bool) -> None:
+    """Notes what the meeting of a training call says about the rest of the optimizer step."""
+    will_average = model.reducer.will_average()
+    if skips_meetings or (model.has_several_groups and not model.communicates):
+        signals.await_average(will_average)  # where the ranks next meet for certain
+    model.meetings.note_averages(will_average, [x.will_average for x in summaries])
+    training.least_wait_ns = min(x.wait_ns for x in summaries)
 
 
 def _summary(
@@ -232,7 +236,8 @@ def _summary(
         has_result=state.has_result,
         was_too_large=state.was_too_large,
         will_average=model.reducer.will_average(),
-        wait_ns=0 if advice.has_needed_turn(model) else training.step_wait_ns,
+        later_batches=model.short_calls.ahead.later_batches,
+        wait_ns=training.step_wait_ns,
     )
 
 

@@ -27,6 +27,7 @@ from seqsync.torch._split.calls import advice
 from seqsync.torch._split.memory import holders, note, owner
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
+from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.turns.relay import CallInTurns, Wish
 from seqsync.torch._split.waiting import holding, signals
 
@@ -84,6 +85,7 @@ def _run(engine: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         raise
     finally:
         note.step.whole_call = None
+    training.backward_passes += 1
     if not phases.of_process(phases.Phase.HOLDING, phases.Phase.RETURNED):
         signals.end_backward()
     return result

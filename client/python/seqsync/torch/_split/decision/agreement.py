@@ -48,6 +48,7 @@ class Summary(NamedTuple):
     has_result: bool = False  # it has already run whole
     was_too_large: bool = False  # it has run whole, and out of memory
     will_average: bool = False  # in its backward pass, since it is outside `no_sync`
+    later_batches: int = 0  # of its optimizer step, if a trainer has loaded them
     later_calls: int = 0  # that need no meeting. See Note [Looking ahead] in short/ahead.py.
     wait_ns: int = 0  # in the meetings of its last step. It serves only the log.
     peaks: Peaks = Peaks()
@@ -160,7 +161,11 @@ def meetings_to_skip(summaries: Sequence[Summary]) -> int:
     """Returns how many of the next batches run whole on all ranks, without a meeting."""
     if not all(x.fits_whole for x in summaries):  # Its turn may change the predictions.
         return 0
-    return min(x.later_calls for x in summaries)
+    count = min(x.later_calls for x in summaries)
+    batches = {x.later_batches for x in summaries}
+    if len(batches) > 1:  # The others must learn in a meeting that a rank has its last batch.
+        return max(min(count, min(batches) - 1), 0)
+    return count
 
 
 def question_of_step(cost: Cost, later: Sequence[Cost], batches: int, group_size: int) -> Question:

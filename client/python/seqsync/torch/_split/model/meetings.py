@@ -16,6 +16,7 @@ from seqsync.torch._split import phases
 from seqsync.torch._split.decision.agreement import Summary
 from seqsync.torch._split.model.failures import Failures
 from seqsync.torch._split.model.wrapped import WrappedModel
+from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.waiting import offers
 
 T = TypeVar("T")
@@ -46,6 +47,7 @@ class Meetings:
         self._calls = 0
         self._alone_since: dict[str, int] | None = None  # the collectives begun by then
         self._awaited_average: int | None = None  # the number of DDP's averages before it
+        self._passes_before = 0  # the script's backward passes, when this rank learned of that
 
     def offer(
         self,
@@ -84,13 +86,15 @@ class Meetings:
         """Notes for which ranks the backward pass of the present call averages the gradients."""
         is_awaited = any(of_all) and not own
         self._awaited_average = self._model.reducer.averages if is_awaited else None
+        self._passes_before = training.backward_passes
 
     def others_await_average(self) -> bool:
         """Returns whether some rank has had its last micro-batch, while this one has further ones.
 
         After its backward pass, that rank can come to no call before this one has averaged too.
         """
-        return self._awaited_average == self._model.reducer.averages
+        is_pending = self._awaited_average == self._model.reducer.averages
+        return is_pending and training.backward_passes > self._passes_before
 
     def have_all_come(self) -> bool:
         """Returns False if others have gone on to a collective or to their backward pass."""

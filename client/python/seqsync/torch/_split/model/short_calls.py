@@ -30,11 +30,12 @@ class ShortCalls:
 
     def __init__(self, model: WrappedModel) -> None:
         self._model = model
-        self.input_sizes: Sizes = {}  # of the latest call for which the ranks have met
+        self.input_sizes: Sizes = {}  # of the latest call that has got a plan
         self.calls_in_backward = 1  # the most, of any models, in a backward pass through this one
         self.own_turn = Nearest()  # the latest that trains, with its own tokens
         self.found_limits: dict[nn.Module, FoundLimit] = {}  # see calls/advice.py
         self.reasons: set[Reason] = set()  # for the routes of its predicted training calls
+        self.has_needed_turn = False  # for memory or balance, and not only to be measured
         self.training_peak = 0  # of the allocator of its GPU, in bytes
         self.awaiting = AwaitingCalls()  # that have run whole
         self.ahead = Ahead()

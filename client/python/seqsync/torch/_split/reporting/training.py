@@ -19,6 +19,7 @@ class Training:
 
     def __init__(self) -> None:
         self.calls = 0  # of any watched module, also without gradients
+        self.backward_passes = 0  # of the script
         self.reset()
 
     def reset(self) -> None:
@@ -30,8 +31,9 @@ class Training:
         self.step_ns = 0
         self.usual_step_ns = 0
         self.step_wait_ns = 0  # for other ranks, between the micro-batches of the last step
-        self.least_wait_ns = 0  # of those of the group. The plain run would not wait so long.
-        self.lost_ns = 0  # the sum of these over all steps
+        # Even the slowest rank of the group has waited so long, and the plain run's would not.
+        self.least_wait_ns = 0
+        self.lost_ns = 0  # the sum of `least_wait_ns` over all steps
         self._wait_ns = 0
         self._durations: deque[int] = deque(maxlen=_STEPS_KEPT)
         self._stepped_at = time.monotonic_ns()
@@ -50,7 +52,7 @@ class Training:
         """Surrounds the wait for the other ranks before a training call."""
         start = time.monotonic_ns()
         yield
-        if self._tokens:  # or else it is the first of its step
+        if self._tokens:  # Before the first call of a step, the plain run waits too.
             self._wait_ns += time.monotonic_ns() - start
 
     def add_update(self, optimizer: object) -> bool:

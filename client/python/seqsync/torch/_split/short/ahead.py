@@ -40,9 +40,13 @@ class Ahead:
         self.is_trusted = True  # until a call has had other inputs than its batch
         self.batches = 0  # of the step
         self.skipped: ExpectedCall | None = None  # the first call of this batch, until it is made
-        self._batch: Any = None  # likewise
+        self._batch: Any = None  # the present one, until its first call
         self._later: deque[Any] = deque()
         self._later_skipped: deque[ExpectedCall] = deque()  # as many on all ranks of the group
+
+    @property
+    def later_batches(self) -> int:
+        return len(self._later)
 
     def begin_step(self, batches: Sequence[Any]) -> None:
         self._later = deque(batches)

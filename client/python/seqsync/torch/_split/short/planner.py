@@ -36,7 +36,8 @@ def cost_of_turn(
 ) -> Cost:
     """Estimates the cost of a turn for the daemon. `size` is that of the arguments in bytes.
 
-    A turn has shown so many `operators`. A model with a loop has far more than its weights suggest.
+    `operators` were counted in an earlier turn. A model that loops over frames has far more of
+    them than its weights suggest.
     """
     if math.isinf(tokens):
         return Cost()
@@ -65,7 +66,7 @@ class Planner:
             warn("short batches get a turn too, since a seqsyncd is too old to plan; upgrade it")
 
     def plan(self, costs: Sequence[Cost], fits_whole: Sequence[bool], least: int = 0) -> list[int]:
-        """Returns the number of ranks for each call. All ranks pass the same arguments.
+        """Returns the number of ranks for each call. Equal arguments give equal answers.
 
         `least` is the smallest size of groups that the daemon may choose, if it has a choice.
         """

@@ -13,7 +13,8 @@ If no backward pass comes, the handlers run at the next call, at the exit, or af
 Note [Signals with several groups]
 Under DDP, groups meet only in the average of the gradients, so a handler waits for that. One group
 may have begun its step while another still loads its data. So the ranks post in the store which
-step they have begun, and a rank that is behind postpones its handler too.
+step they have begun, and a rank that is behind postpones its handler too. The same holds for the
+ranks of one group that skip their meetings.
 """
 
 from __future__ import annotations

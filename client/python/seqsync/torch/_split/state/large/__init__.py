@@ -16,10 +16,9 @@ this rank's entries; see Note [Missed state] in reach.py.
 
 Note [Unread containers]
 A model may hold a data set that no call reads. If the model's code does not name the attribute,
-each pass notices whether it is read anyway, as by `getattr`. Until then, only the first call looks
-inside its entries. The container itself is still saved and lent. If the script has changed an entry
-in place, the other ranks have its earlier value in the one call that first reads it. Then
-state/operands.py raises if that matters.
+each pass notices whether it is read anyway, as by `getattr`. Until then, only the passes of the
+first call look inside its entries for writes. Each call still saves and lends it, so a late read
+gets the owner's values. A late write to an entry through `vars` is a missed write.
 
 The files:
 

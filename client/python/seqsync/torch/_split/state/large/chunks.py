@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
 import itertools
@@ -9,7 +10,7 @@ import operator
 import pickle
 import zlib
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -46,6 +47,11 @@ class Chunk:
         self.nbytes += sum(x.nbytes for x in self.opaque.values() if isinstance(x, np.ndarray))
         self.has_graph = bool(_needing_gradients(self.opaque.values()))
         self.saved = {path: contents.read(x) for path, x in self.containers.items()}
+        self._tables = list(self.containers.values())
+        self._dicts = [x for x in self._tables if type(x) is dict]
+        self._are_builtin = all(type(x) in (dict, list) for x in self._tables)
+        self._flat = list(self._flattened()) if self._are_builtin else []
+        self._lengths = list(map(len, self._tables)) if self._are_builtin else []
         self._checksum = 0  # of the opaque objects, as they are in `data`
 
     @functools.cached_property
@@ -80,7 +86,15 @@ class Chunk:
 
     def changed_containers(self) -> list[str]:
         """Returns the paths of the containers inside the items that have other contents now."""
+        if self._are_builtin and list(map(len, self._tables)) == self._lengths:
+            with contextlib.suppress(RuntimeError):  # another thread has just changed one
+                if all(map(operator.is_, self._flattened(), self._flat)):
+                    return []
         return [k for k, x in self.containers.items() if not contents.holds(x, self.saved[k])]
+
+    def _flattened(self) -> Iterator[Any]:
+        """Yields the entries of all lists and dicts, without Python code for each of them."""
+        return itertools.chain(*self._tables, *map(dict.values, self._dicts))
 
     def has_other_values(self) -> bool:
         """Returns whether an opaque object has changed since the chunk was pickled.
@@ -104,11 +118,8 @@ class Chunk:
         return [new if _needing_gradients(inside) else x for x, new, inside in triples]
 
 
-def chunks_of(path: str, saved: Any, earlier: list[Chunk], looks_inside: bool) -> list[Chunk]:
-    """Cuts the `saved` contents of a container into chunks, and reuses the valid `earlier` ones.
-
-    Unless it `looks_inside` the entries, a chunk with the very same ones counts as valid.
-    """
+def chunks_of(path: str, saved: Any, earlier: list[Chunk]) -> list[Chunk]:
+    """Cuts the `saved` contents of a container into chunks, and reuses the valid `earlier` ones."""
     items = list(itertools.chain(*saved.items())) if isinstance(saved, dict) else saved
     starts = [0]
     for size in _CHUNK_ITEMS:
@@ -119,7 +130,7 @@ def chunks_of(path: str, saved: Any, earlier: list[Chunk], looks_inside: bool) -
         part = items[start:end]
         chunk = known.get((start, len(part)))
         is_same = chunk is not None and all(map(operator.is_, part, chunk.items))
-        if chunk is None or not is_same or (looks_inside and chunk.has_changed()):
+        if chunk is None or not is_same or chunk.has_changed():
             chunk = Chunk(path, start, part)
         chunks.append(chunk)
     return chunks

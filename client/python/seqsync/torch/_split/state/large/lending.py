@@ -39,7 +39,7 @@ class LargeCache:
     data: dict[bytes, bytes] = dataclasses.field(default_factory=dict)  # of all ranks, by digest
     copies: dict[Any, Chunk] = dataclasses.field(default_factory=dict)  # that passes have got
     edited: set[str] = dataclasses.field(default_factory=set)  # of those that a thread uses too
-    read: set[str] = dataclasses.field(default_factory=set)  # of those that no code names
+    read: set[str] = dataclasses.field(default_factory=set)  # see Note [Unread containers]
     began_at: float | None = None  # the latest call
     seconds: float = 0  # that it has spent on large containers
     cpu_seconds: float = 0  # the same, without the time of other processes
@@ -65,7 +65,7 @@ class LargeState:
         self._cache = cache
         self._chunks: dict[str, list[Chunk]] = {}  # of the containers that can be lent, by path
         self._watched: list[Chunk] = []  # that have mutable objects inside
-        self._unread: dict[str, list[Chunk]] = {}  # instead; see Note [Unread containers]
+        self._unread: dict[str, list[Chunk]] = {}  # by path; see Note [Unread containers]
         self._outlines: list[dict[str, _Outline]] = []  # of each rank, where the ranks differ
         self._data: dict[bytes, bytes] = {}
         self._differing: set[str] = set()  # the paths at which they do
@@ -84,9 +84,8 @@ class LargeState:
 
     def _add(self, path: str, saved: Any) -> list[Chunk]:
         earlier = self._cache.chunks.get(path, [])
-        is_unread = bool(earlier) and path in self._noticeable()
-        chunks = chunks_of(path, saved, earlier, looks_inside=not is_unread)
-        if is_unread:
+        chunks = chunks_of(path, saved, earlier)
+        if earlier and path in self._noticeable():
             self._unread[path] = chunks
         else:
             self._watched += [x for x in chunks if x.containers or x.opaque]
@@ -306,7 +305,7 @@ class LargeState:
 
 
 def _can_notice(kind: type, name: str) -> bool:
-    """Returns False for a built-in class, and for one that has its own use for the `name`."""
+    """Returns False for a built-in class, and for one that itself has an attribute `name`."""
     is_own = any(name in vars(base) for base in kind.__mro__)
     return not (is_own or kind.__flags__ & _IMMUTABLE_TYPE)
 
