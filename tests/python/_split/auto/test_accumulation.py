@@ -85,16 +85,20 @@ def _operators_of_a_loop(repeats):
                 x = super().forward(x)
             return x
 
-    set_variable("auto")
     job = Job("DDP")
     model = job.wrap(Looping)
     accumulate(job, model, [LONG])
     return vars(model.module)[MARK].short_calls.limits(model.module, True).operators
 
 
+def _operators_of_two_loops():
+    set_variable("auto")
+    return _operators_of_a_loop(1), _operators_of_a_loop(5)
+
+
 def test_a_turn_counts_the_operators_of_a_loop(launch):
-    once, _ = launch(_operators_of_a_loop, 1)
-    assert launch(_operators_of_a_loop, 5)[0] > 4 * once > 40
+    once, five_times = launch(_operators_of_two_loops)[0]
+    assert five_times > 4 * once > 40
 
 
 def _lines_about_waits(seconds_of_wait, free_bytes):

@@ -96,6 +96,15 @@ def test_a_long_batch_at_each_position(launch):
         assert len(late[1]) == 1
 
 
+class TakesTheBatch(Net):
+    def forward(self, batch):
+        return super().forward(batch["x"])
+
+
+def as_one_argument(model, x, _number):
+    return error(model({"x": x}), x)
+
+
 def _with_auto():
     of_whole = Demand.bytes_of_whole
 
@@ -103,7 +112,7 @@ def _with_auto():
         return of_whole(demand, tokens, *others) if tokens < LONG else math.inf
 
     Demand.bytes_of_whole = bytes_of_whole
-    return routes_in("auto", usual_loss)[0][:2]
+    return routes_in("auto", as_one_argument, make=TakesTheBatch)[0][:2]
 
 
 def test_auto_splits_the_batch_that_does_not_fit(launch):

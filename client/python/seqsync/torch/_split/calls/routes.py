@@ -351,7 +351,7 @@ class _Route:
         model.count_call(self._module, plan)
         model.short_calls.reasons.add(why.reason)
         if why.reason is Reason.NO_SAVING:
-            model.run.report(f"runs batches of {self._name} whole, since {why}", logging.INFO)
+            model.run.report(f"runs some batches of {self._name} whole, since {why}", logging.INFO)
         if why.reason is Reason.LARGE_ARGUMENTS:
             return (yield from self._run_with_large_arguments(why, plan))
         if plan.may_fail:

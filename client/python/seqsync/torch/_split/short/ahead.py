@@ -73,13 +73,20 @@ class Ahead:
             return self.is_trusted and isinstance(other, Mapping) and other.keys() == batch.keys()
 
         alike = itertools.takewhile(is_alike, self._later)
-        return ({name: other.get(name, x) for name, x in inputs.items()} for other in alike)
+        return (inputs | _taken_from(other, inputs) for other in alike)
 
     def end_skipped_call(self) -> None:
         self.skipped = self._batch = None
 
 
+def _taken_from(batch: Mapping[str, Any], inputs: Inputs) -> Inputs:
+    """Returns those `inputs` that a `batch` gives, as in `model(**batch)` or `model(batch)`."""
+    taken = {name: batch[name] for name in inputs if name in batch}
+    whole = (name for name, x in inputs.items() if isinstance(x, Mapping) and {*x} == {*batch})
+    return dict.fromkeys(whole, batch) | taken
+
+
 def _is_passed_on(batch: Mapping[str, Any], inputs: Inputs) -> bool:
     """Returns whether each tensor among `inputs` is a scalar, or has the shape of the batch's."""
-    shapes = {name: x.shape for name, x in tensors_of(dict(batch)).items()}
+    shapes = {name: x.shape for name, x in tensors_of(_taken_from(batch, inputs)).items()}
     return all(shapes.get(name) == x.shape for name, x in tensors_of(inputs).items() if x.ndim)
