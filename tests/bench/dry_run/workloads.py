@@ -77,6 +77,7 @@ class Tracker:
     """Runs narrow layers for one frame after another, as SAM 2 does. A batch is a frame's size."""
 
     layers: int = 3
+    objects: int = 16  # the samples of a batch
     frames: int = 16
     width: int = 256
 
@@ -85,7 +86,7 @@ class Tracker:
         return model, model.blocks
 
     def script(self, model, tokens):
-        clip = models.zeros(1, self.frames, tokens, self.width)
+        clip = models.zeros(self.objects, self.frames, tokens, self.width)
         return lambda: model(clip).float().square().mean()
 
 
@@ -178,7 +179,7 @@ def jobs():
     with_fsdp = Row("equal batches of 32k, FSDP2", Target(1.25, 1.282, 0.12), equal(32 * K))
     with_lora = Row("equal batches of 32k, a LoRA", Target(1.12, 1.341, HOST_SPREAD), equal(32 * K))
     on_two_nodes = Row(f"{short}, two nodes", short_target, equal(8 * K, 16))
-    large_frames = one_long(32 * K, 8 * K, 4)
+    large_frames = one_long(8 * K, 2 * K, 4)
     small = "many small operators, one large clip"
     trackers = {
         split: Comparison(
