@@ -141,15 +141,16 @@ def with_median_host(by_rank):
     """Gives all ranks the same host's time from mark to mark: the median of theirs.
 
     They run nearly the same Python, and otherwise the most disturbed one would hold up all others.
+    Under DDP, a rank whose batch has had a turn lacks the last pass.
     """
     parts = []
     for operations in by_rank:
         cuts = [0, *sorted(itertools.chain(*marks_of(operations))), len(operations)]
         parts.append([operations[start:end] for start, end in itertools.pairwise(cuts)])
     results = [[] for _ in by_rank]
-    for of_ranks in zip(*parts, strict=True):
+    for of_ranks in itertools.zip_longest(*parts, fillvalue=()):
         seconds = [sum(each.host_seconds for each in part) for part in of_ranks]
-        median = statistics.median(seconds)
+        median = statistics.median(itertools.compress(seconds, of_ranks) if any(of_ranks) else [0])
         for result, part, own in zip(results, of_ranks, seconds, strict=True):
             result += [x._replace(host_seconds=x.host_seconds * median / own) for x in part]
     return results
