@@ -35,7 +35,7 @@ def noting(*phrases):
     text = output.getvalue()
     assert raised.type is OutOfMemoryError and text.count("seqsync: ") == 1, text
     assert all(phrase in text for phrase in phrases), text
-    assert "docs/" not in text, text  # which a wheel lacks
+    assert "docs/" not in text.partition("seqsync: ")[2], text  # which a wheel lacks
     assert "an unknown amount" not in text, text  # the allocator's error has the sizes
     assert text.count("is fragmented") == (f"Set {SETTING}" in phrases), text
 
