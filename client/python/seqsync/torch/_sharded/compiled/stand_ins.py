@@ -81,6 +81,7 @@ class _CallStandIn:
     is_part = False
     most_tokens = 0
     most_ids = 0
+    operators = 0
     deferred_head: tuple[int, int] | None = None
     result_is_added = False
     ranks_may_differ = False
