@@ -99,7 +99,7 @@ def shapes_and_options(name, job):
         round_trip(job, vae, clip(job, frames=[21, 9][job.rank]))
     train(job, model)
     vae.enable_slicing()
-    with turns(4), torch.inference_mode():
+    with turns(4), torch.inference_mode(), threshold(0):  # or else the images would run whole
         round_trip(job, vae, clip(job, frames=1, samples=2) if job.rank else clip(job))
     if job.rank and name == "CogVideoX":
         vae.enable_tiling(48, 40)
