@@ -29,9 +29,9 @@ from seqsync._launching.rendezvous import (
     run_store,
 )
 from seqsync._launching.rendezvous import distributed as distributed
-from seqsync._launching.supervisor import boot_id
+from seqsync._launching.supervisor import base_directory, boot_id
 from seqsync._library import NATIVE
-from seqsync.errors import Error
+from seqsync.errors import Error, warn
 
 _SUPERVISOR_SECONDS = 120
 _EXIT_SECONDS = 10
@@ -226,6 +226,26 @@ def _namespace(kind: str) -> str:
     return os.readlink(f"/proc/self/ns/{kind}") if os.path.islink("/proc/self/ns/mnt") else ""
 
 
+def _directory_identity() -> str:
+    """Is equal in containers that see one directory for the daemon, and each other's processes."""
+    path = base_directory()
+    status = os.stat(path)
+    return f"{path} {status.st_dev} {status.st_ino} {_namespace('pid')}"
+
+
+def _leaders(ranks: list[dict[str, str]]) -> list[int]:
+    """Returns for each rank the lowest one whose daemon it can use."""
+    leaders = []
+    first: dict[str, int] = {}
+    for rank, each in enumerate(ranks):
+        keys = each["node"], each.get("directory", each["node"])  # Release 0.8 sends none.
+        leader = next((first[key] for key in keys if key in first), rank)
+        if leader == rank:
+            first.update(dict.fromkeys(keys, rank))
+        leaders.append(leader)
+    return leaders
+
+
 class DaemonLaunch(Rendezvous):
     """A meeting in which the lowest rank of each node starts that node's private daemon."""
 
@@ -235,11 +255,14 @@ class DaemonLaunch(Rendezvous):
         master = host if host and host != LOOPBACK else os.environ.get("MASTER_ADDR", host)
         network = f"{boot_id()} {_namespace('net')}"
         files = f"{_namespace('mnt')} {os.getuid()}"
+        machine = f"{network} {os.getuid()} {os.environ.get('GROUP_RANK')}"
         return {
             "nonce": os.urandom(8).hex(),
             "host": socket.gethostname(),
             "network": network,
             "node": f"{network} {files} {os.environ.get('GROUP_RANK')}",
+            "machine": machine,
+            "directory": f"{machine} {_directory_identity()}",
             "address": _address_towards(master or socket.gethostname()) if store else "",
         }
 
@@ -265,15 +288,25 @@ class DaemonLaunch(Rendezvous):
             "survives_crash": bool(os.environ.get("SEQSYNC_SPLIT")),
         }
 
+    def _warn_of_containers(self, nodes: list[dict[str, str]]) -> None:
+        machines = {node.get("machine", node["node"]) for node in nodes}
+        if self.rank == 0 and len(machines) < len(nodes):
+            warn(
+                f"the ranks on one host count as several nodes, since their containers do not "
+                f"share {base_directory()} and their processes. Groups may therefore cross hosts, "
+                "which is slower; start one container on each host, or drop --contain and --pid"
+            )
+
     def run(self) -> str:
         """Returns the directory of this node's daemon once all daemons are ready."""
         self._watch_for_shared()
         ranks = self._meet(self._describe())
         self.watch = lambda: None
         self._check_kinds(ranks)
-        first = {r["node"]: i for i, r in reversed(list(enumerate(ranks)))}
-        leaders = sorted(first.values())
-        leader = first[ranks[self.rank]["node"]]
+        leader_of = _leaders(ranks)
+        leaders = sorted(set(leader_of))
+        leader = leader_of[self.rank]
+        self._warn_of_containers([ranks[x] for x in leaders])
         supervisor = start_supervisor() if self.rank == leader else None
         address = self._address(ranks) if len(leaders) > 1 else None
         request = self._settings(leaders.index(leader), address)

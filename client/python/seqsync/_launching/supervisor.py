@@ -230,14 +230,18 @@ def remove_abandoned(base: str) -> None:
                 shutil.rmtree(directory)
 
 
+def base_directory() -> str:
+    """Returns where a daemon gets its directory. The path of a socket has at most 107 bytes."""
+    return tempfile.gettempdir() if len(os.fsencode(tempfile.gettempdir())) <= 64 else "/tmp"
+
+
 def supervise(ranks: list[socket.socket], stack: contextlib.ExitStack) -> None:
     starter = ranks[0]
     if not (settings := request(starter)):
         return
     program = settings["program"]
     address = settings["address"]
-    # The path of a socket has at most 107 bytes.
-    base = tempfile.gettempdir() if len(os.fsencode(tempfile.gettempdir())) <= 64 else "/tmp"
+    base = base_directory()
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="seqsync-", dir=base))
     protect_from_cleaners(directory)
     remove_abandoned(base)

@@ -29,7 +29,7 @@ def sentence(plain: CommandRun, split: CommandRun) -> str:
         added = after.outside_bytes - before.outside_bytes
         if after.peak_bytes + added >= _NOTABLE_RATIO * before.peak_bytes:
             text += f", but {size_text(added)} more are in use outside PyTorch, as by NCCL"
-        return text
+        return f"{text}. {after.kept_gradient_text}" if _keeps_gradients(after) else text
     if (added := before.peak_bytes - before.start_bytes) < _TRAINING_BYTES_MIN:
         return (
             "The model or the samples are too small to show a saving: training adds only "
@@ -46,6 +46,11 @@ def _fullest(run: CommandRun) -> RankRecord:
     return max(run.ranks.values(), key=lambda record: record.peak_bytes)
 
 
+def _keeps_gradients(split: RankRecord) -> bool:
+    is_in_passes = split.peak_phase in (PeakPhase.FORWARD, PeakPhase.BACKWARD)
+    return is_in_passes and split.kept_gradient_bytes > _NOTABLE_SHARE * split.peak_bytes
+
+
 def _cause(plain: RankRecord, split: RankRecord) -> str:
     if split.peak_phase == PeakPhase.START:
         return "It is reached before training begins, and only activations shrink"
@@ -56,6 +61,10 @@ def _cause(plain: RankRecord, split: RankRecord) -> str:
         for operator, _, count in model.gathers:
             if count > _NOTABLE_SHARE * split.peak_bytes:
                 return f"{model.name} gathers {size_text(count)} for {operator}"
+    # Beside small activations, the plain run's peak has all gradients too.
+    activations = plain.forward_bytes - plain.resting_bytes
+    if _keeps_gradients(split) and activations > split.kept_gradient_bytes / 2:
+        return split.kept_gradient_text
     if plain.resting_bytes > _DOMINANT_SHARE * plain.peak_bytes and not has_grown:
         held = "weights, gradients and optimizer states"
         if not plain.gpu:

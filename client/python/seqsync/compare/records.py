@@ -106,6 +106,8 @@ class RankRecord:
     outside_bytes: int = 0  # of its GPU, that CUDA, NCCL and other processes have after a step
     auto: list[AutoChoices] = field(default_factory=list)
     has_whole_inference: bool = False  # a call without gradients, longer than a prompt, has fitted
+    kept_gradient_bytes: int = 0  # that stay beside later turns, while the plain run has none
+    kept_gradient_text: str = ""  # with the cause and a remedy
 
     def write(self, folder: str) -> None:
         """Renames the file into place, since the command reads it at any time."""

@@ -99,6 +99,11 @@ def update_split(record: RankRecord) -> None:
     """Asks seqsync only if the run has loaded it."""
     if links := sys.modules.get("seqsync.torch._transport.gpu_links"):
         record.links = dict(links.measured)
+    if watched := sys.modules.get("seqsync.torch._split.model.watched"):
+        kept = (model.weights.kept_gradients for model in watched.models())
+        record.kept_gradient_bytes, record.kept_gradient_text = max(
+            filter(None, kept), default=(0, "")
+        )
     if not (turns := sys.modules.get("seqsync.torch._models.batch_loop.adapter")):
         return
     if record.variable:

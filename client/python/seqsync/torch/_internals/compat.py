@@ -991,6 +991,30 @@ def reduced_parameters(ddp: Any) -> list[Tensor]:
     return [p for bucket in buckets for p in bucket.parameters()]
 
 
+class _WithoutZeros(TorchDispatchMode):
+    """Has `zeros_like` return the memory of its operand."""
+
+    def __torch_dispatch__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.ops.aten.zeros_like.default:
+            return args[0].detach()
+        return func(*args, **(kwargs or {}))
+
+
+def bucket_slots(ddp: Any) -> dict[int, Tensor]:
+    """Returns each weight's part of the buckets of `ddp` by its id, or nothing if one is sparse.
+
+    The reducer shows its buckets only as the operands of `zeros_like`. If it made its zeros in
+    another way, the result would be new memory, which is as right but saves nothing.
+    """
+    try:
+        with _disable_current_modes(), _WithoutZeros():
+            buckets = ddp.reducer._get_zeros_like_grad_buckets()
+        pairs = (zip(x.parameters(), x.gradients(), strict=True) for x in buckets)
+        return {id(p): slot for p, slot in itertools.chain.from_iterable(pairs)}
+    except (AttributeError, RuntimeError):
+        return {}
+
+
 def nccl_group(store: Any, rank: int, size: int, timeout: Any, device: torch.device) -> Any:
     """A backend for the GPU `device`, outside the state of torch.distributed."""
     private_names.NCCL.check()

@@ -10,6 +10,7 @@ dtype of the layer, and its autograd node keeps it for the backward pass:
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections import Counter
 from collections.abc import Hashable
@@ -143,6 +144,12 @@ class Prepared:
             return kept.next_slot(lambda: selective.saves_attention(*call))
         return kept.next_slot()
 
+    def _keeping_dtype(self, device: torch.device) -> contextlib.AbstractContextManager[object]:
+        """Keeps autocast from undoing a conversion for a GPU that has no kernel for its dtype."""
+        if self._choice.layer.dtype == self._output_dtype:
+            return contextlib.nullcontext()
+        return torch.autocast(device.type, enabled=False)
+
     def _on_device(
         self,
         operands: tuple[Tensor, Tensor, Tensor, Tensor | None],
@@ -154,7 +161,8 @@ class Prepared:
         _, _, problem, script_kernel, _ = self._choice
         if self._script_site:
             assert script and script_kernel
-            out, other_kernel = self._script_site.run(script, *operands)
+            with self._keeping_dtype(operands[0].device):
+                out, other_kernel = self._script_site.run(script, *operands)
             if step.in_block:
                 step.kernels[other_kernel or script_kernel, True] += 1
             return out

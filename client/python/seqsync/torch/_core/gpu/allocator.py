@@ -83,14 +83,15 @@ class LargestShard:
     """Empties the cache for each new record, of which n batches in random order have about ln n."""
 
     def __init__(self) -> None:
-        self._tokens = 0
+        self._size = 0
 
-    def prepare_for(self, tokens: int) -> None:
+    def prepare_for(self, size: int) -> None:
+        """`size` counts tokens or bytes."""
         # Sampling may add a token in each call.
-        if tokens <= self._tokens or not torch.is_grad_enabled() or compat.in_backward():
+        if size <= self._size or not torch.is_grad_enabled() or compat.in_backward():
             return
-        is_first = not self._tokens
-        self._tokens = tokens
+        is_first = not self._size
+        self._size = size
         if is_first or not torch.cuda.is_initialized() or _has_expandable_segments():
             return
         is_large = torch.cuda.memory_reserved() - torch.cuda.memory_allocated() >= _CACHE_MIN

@@ -7,6 +7,7 @@ The files:
     weight_hooks.py     runs the script's hooks on weights once
     parking.py          keeps gradients away from their weights for a while
     reducers.py         has DDP, FSDP2 and ZeRO average the gradients of all turns
+    buckets.py          keeps the gradients of earlier turns in DDP's idle buckets
     fsdp1_reducer.py    does so for FSDP1, and says which of its options rule turns out
     zero_partition.py   keeps ZeRO-2 from holding a second set of gradients for the later turns
     fsdp1_turns.py      runs the passes of a turn inside FSDP1

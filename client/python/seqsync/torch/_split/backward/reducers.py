@@ -27,6 +27,7 @@ from seqsync.torch._models.batch_loop import wrappers
 from seqsync.torch._models.module_tree import is_trainable
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import ddp_group, zero_partition
+from seqsync.torch._split.backward.buckets import IdleBuckets
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
 from seqsync.torch._split.backward.gradients import Outputs, leaves_of, nodes_of, stamps_of
 from seqsync.torch._split.waiting import holding
@@ -105,6 +106,20 @@ class Reducer:
         """Returns whether the wrapper does not average the gradient of some trainable weight."""
         return False
 
+    def why_no_buckets(self) -> str | None:
+        """Returns a cause and a remedy, unless DDP's buckets can hold the gradients of a turn."""
+        return (
+            "only DDP has idle buckets for them; use DDP, or shard the gradients over more GPUs "
+            "with FSDP2 or ZeRO-2"
+        )
+
+    def filling_buckets(self) -> contextlib.AbstractContextManager[None]:
+        """Surrounds the backward pass of a turn that does not average. See buckets.py."""
+        return contextlib.nullcontext()
+
+    def empty_buckets(self) -> None:
+        """Follows the script's backward pass."""
+
     def note_gradient(self, weight: Tensor) -> None:
         """Notes that the backward pass of a turn has reached `weight`."""
 
@@ -154,6 +169,8 @@ class DdpReducer(Reducer):
         self._is_arming = False
         self._stamps: list[tuple[int, int]] = []
         self._order: dict[int, int] = {}  # in which the weights get their gradients, by id
+        self._buckets = IdleBuckets()
+        self._lists_buckets = False
         self._has_marked = False
         self._mark_hooked_nodes()
 
@@ -181,6 +198,21 @@ class DdpReducer(Reducer):
                 return str(hook.__qualname__)
         return None
 
+    def why_no_buckets(self) -> str | None:
+        # With `gradient_as_bucket_view`, the script may still read the buckets under `no_sync`.
+        if not self.will_average():
+            return "they accumulate under no_sync; shard the gradients with FSDP2 or ZeRO-2"
+        self._lists_buckets = self._lists_buckets or bool(compat.bucket_slots(self._ddp()))
+        if not self._lists_buckets:
+            return "DDP does not list its buckets, as with a sparse embedding; remove sparse=True"
+        return None
+
+    def filling_buckets(self) -> contextlib.AbstractContextManager[None]:
+        return self._buckets.filling(self._ddp(), self.weights())
+
+    def empty_buckets(self) -> None:
+        self._buckets.empty()
+
     def note_gradient(self, weight: Tensor) -> None:
         if isinstance(weight, nn.Parameter):
             self._order.setdefault(id(weight), len(self._order))
@@ -200,6 +232,7 @@ class DdpReducer(Reducer):
     def unarmed(self) -> Iterator[None]:
         """Keeps a call of DDP from arming its reducer, and notes whether an average is due."""
         ddp: Any = self._ddp()
+        self.empty_buckets()  # after a backward pass that has failed
         # A static graph would count the passes of all turns in the first step, and then expect as
         # many gradients while it averages. The dynamic one has the same results.
         if ddp.static_graph:
@@ -304,7 +337,8 @@ class DdpReducer(Reducer):
         ):
             with patched(self, "_is_arming", True), torch.enable_grad():
                 loss = compat.arm_ddp(ddp, loss)
-            yield loss
+            with self._buckets.emptying():
+                yield loss
 
     def weights(self) -> list[Tensor]:
         ddp = self._ddp()

@@ -195,6 +195,8 @@ def _assess_training(
         return Assessment(fit, facts.tokens)
     kept = model.reducer.kept_share * gradients[model]
     peaks = _peaks(nearest, shape.samples, fit.defers_logits, model.run.size(), space, kept)
+    if not model.weights.why_no_buckets():
+        peaks = peaks._replace(later_turn=peaks.first_turn)
     return Assessment(fit, facts.tokens, peaks)
 
 

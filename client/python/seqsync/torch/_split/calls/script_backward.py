@@ -293,6 +293,7 @@ def _finish(calls: list[CallInTurns], models: list[WatchedModel], due: list[Watc
         if model in due:
             with weight_hooks.muted(model.weights.hooked):  # DDP's pass gives each weight a zero
                 model.reducer.end()
+        model.reducer.empty_buckets()
         if model in due and not model.reducer.is_due:
             model.weights.local_gradients.end()
         elif own and model not in due and not model.communicates:

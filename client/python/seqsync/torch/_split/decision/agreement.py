@@ -21,7 +21,8 @@ class Peaks(NamedTuple):
     They are 0 unless the call's route follows from a prediction, so SEQSYNC_SPLIT_ABOVE stands.
 
     A whole call frees its activations while its gradients appear, and so does the first turn. But
-    each later turn runs beside all gradients, and so may need more than the whole call.
+    unless DDP's buckets hold them, each later turn runs beside all gradients. It may then need more
+    than the whole call.
     """
 
     whole: int = 0

@@ -36,6 +36,7 @@ from seqsync.torch._split.model.watched import WatchedModel
 
 _START = "seqsync: SEQSYNC_SPLIT "
 _LISTED = 6  # holders
+_NOTABLE_SHARE = 0.1  # of the memory, from which on the gradients of an earlier turn are named
 _LARGE_SHARE = 0.25  # of the memory, from which on other processes or a gather are the cause
 _DOMINANT_SHARE = 0.75  # likewise for weights, gradients and optimizer states
 
@@ -170,6 +171,10 @@ def _split_call(error: BaseException, model: WatchedModel, batch: str) -> Situat
         if nbytes >= _LARGE_SHARE * shortage.needed and not operator.startswith(OUTPUT):
             text += f". It has gathered {format_size(nbytes)} for {operator} at {source}"
             return Situation(text, f"Replace that operator, or, {RULE_REMEDY}.")
+    kept = model.weights.kept_gradients
+    if shortage and kept and kept.nbytes >= _NOTABLE_SHARE * shortage.needed:
+        if not model.weights.missing_gradients(model.runtime.device):  # it is a later turn
+            text += f". {kept.text}"
     return Situation(text, remedy_for_turn(model))
 
 

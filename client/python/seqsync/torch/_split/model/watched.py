@@ -15,6 +15,7 @@ from torch import nn
 from seqsync import _run_job
 from seqsync.errors import warn
 from seqsync.torch._core.consistency import replicas
+from seqsync.torch._core.gpu.allocator import LargestShard
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter import Adapter
@@ -83,6 +84,7 @@ class WatchedModel(WrappedModel):
         self.whole_calls = 0  # that have drawn a warning, or would have
         self.layers: set[nn.Module] = set()  # that take turns inside a call which cannot
         self.arithmetic = Arithmetic()
+        self.largest_turn = LargestShard()  # by the bytes of its arguments
         self.has_repeated = False  # a forward pass
         self.backward_passes = 0  # through its calls in turns
         self.has_backward_code = False  # a split call has had a tensor's hook or a Function

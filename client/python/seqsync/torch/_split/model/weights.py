@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import itertools
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
 
+from seqsync._messages import format_size
 from seqsync.torch._core.averaging import owners
 from seqsync.torch._internals import compat, fsdp1, tree
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.local_gradients import LocalGradients
 from seqsync.torch._split.model.wrapped import WrappedModel
+
+
+class KeptGradients(NamedTuple):
+    """Describes gradients that the plain run does not have while its activations peak."""
+
+    nbytes: int
+    text: str  # with the cause and a remedy
 
 
 class TrainedWeights:
@@ -23,6 +31,7 @@ class TrainedWeights:
         self._model = model
         self.hooked: list[weight_hooks.HookedWeight] = []  # as of the latest call
         self.local_gradients = LocalGradients(self.leaves, model.run.report)
+        self.kept_gradients: KeptGradients | None = None  # of the latest call in turns
         # Those that its turns have trained, by id
         self._other_weights: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
 
@@ -62,6 +71,23 @@ class TrainedWeights:
             self.hooked = weight_hooks.find(shards, with_nodes=False)
         else:
             self.hooked = weight_hooks.find(self.leaves(), with_nodes=True)
+
+    def why_no_buckets(self) -> str | None:
+        """Returns a cause and a remedy if later turns run beside the gradients of the first."""
+        reducer = self._model.reducer
+        if self.hooked and not self._model.communicates:
+            return "a hook on a weight needs each rank's own gradients; remove that hook"
+        if hook := reducer.unknown_hook():
+            return f"the communication hook {hook} needs each rank's own gradients; remove it"
+        return reducer.why_no_buckets()
+
+    def note_first_turn(self, device: torch.device) -> None:
+        """Precedes the first of several backward passes, and notes what stays beside the others."""
+        self.kept_gradients = None
+        if cause := self.why_no_buckets():
+            nbytes = int(self._model.reducer.kept_share * self.missing_gradients(device))
+            text = f"Later turns run beside {format_size(nbytes)} of gradients, since {cause}"
+            self.kept_gradients = KeptGradients(nbytes, text)
 
     def needs_own_gradients(self) -> bool:
         """Returns whether the script may use the next call's gradients before their average."""

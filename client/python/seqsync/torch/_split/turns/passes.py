@@ -749,7 +749,9 @@ class Passes:
             is_last &= not self._sums_on_owner
             if is_last:  # a rank that waits for the average would not join the turn's collectives
                 is_last = all(flag for (flag,) in self._group.numbers(reducer.can_end_in(loss)))
-            reducer.backward(loss, is_last)
+            uses_buckets = not (is_last or self._sums_on_owner or reducer.why_no_buckets())
+            with reducer.filling_buckets() if uses_buckets else contextlib.nullcontext():
+                reducer.backward(loss, is_last)
             return
         weights = self._model.weights.leaves()
         # The script's graph selects among the root's weights.

@@ -186,6 +186,9 @@ class CallInTurns:
 
     def run(self) -> Any:
         """Serves the turns that precede this rank's loss, and returns the result of its call."""
+        # A planned step would come too late for an encoder that runs before the first attention.
+        nbytes = max((nbytes for _, nbytes in self.plan.sizes), default=0)
+        self.model.largest_turn.prepare_for(nbytes // self._request.runtime.group.size)
         with other_draws.diverted():
             value, is_differentiable = self._run()
         if not self._request.has_gradients:
@@ -604,6 +607,8 @@ class CallInTurns:
         """Runs the next backward pass."""
         turn = self._latest = self._due.pop()
         is_last = is_last and not (self._due or self._unstarted)
+        if turn is self._turns[0] and len(self._turns) > 1:
+            self.model.weights.note_first_turn(self._request.stream_device)
         options = self._request.fsdp_options
         with options.restored() if self._unstarted else contextlib.nullcontext():
             outcome = turn.backward(grads, only, self._own_streams, is_last)

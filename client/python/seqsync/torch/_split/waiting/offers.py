@@ -95,6 +95,8 @@ class _Offers:
         """Returns whether this process is a rank. From then on, it posts its progress."""
         if not (self._can_offer and dist.is_initialized() and dist.get_world_size() > 1):
             return False
+        if attempt.is_lone_child():
+            return False
         if self._thread is None and threading.main_thread().is_alive():
             self._thread = threading.Thread(target=self._run, name="seqsync offers", daemon=True)
             self._thread.start()

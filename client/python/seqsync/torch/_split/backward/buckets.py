@@ -1,0 +1,79 @@
+"""Keeps the gradients of earlier turns in DDP's buckets, which are idle until the average.
+
+After `zero_grad()`, the plain run has no gradients while its activations peak. A second turn would
+run beside all gradients of the first one.
+
+Only the memory behind each `.grad` moves, and the tensor stays the same object. A gradient gets
+memory of its own again before DDP reads it, so neither DDP nor the script finds it in a bucket.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from seqsync.torch._internals import compat
+
+
+class IdleBuckets:
+    """Holds the gradients that are in the buckets of one DDP."""
+
+    def __init__(self) -> None:
+        self._held: dict[int, tuple[Tensor, Tensor]] = {}  # a weight and its gradient, by its id
+
+    @contextlib.contextmanager
+    def filling(self, ddp: Any, weights: Iterable[Tensor]) -> Iterator[None]:
+        """Moves each gradient into its bucket as soon as the block's backward pass creates it.
+
+        A gradient from before the block stays where it is, since the script may have a view of it.
+        """
+        new = [p for p in weights if p.grad is None and id(p) not in self._held]
+        slots = compat.bucket_slots(ddp) if new else {}
+        with contextlib.ExitStack() as hooks:
+            with torch.enable_grad():
+                for p in (p for p in new if id(p) in slots):
+                    hook = functools.partial(self._move_in, p, slots[id(p)])
+                    hooks.enter_context(compat.node_of(p).register_hook(hook))
+            yield
+
+    def _move_in(self, p: Tensor, slot: Tensor, *_: object) -> None:
+        grad = p.grad
+        if type(grad) is not Tensor or grad.layout != torch.strided or id(p) in self._held:
+            return
+        if (grad.shape, grad.dtype, grad.device) == (slot.shape, slot.dtype, slot.device):
+            strides = torch.empty_like(grad, device="meta").stride()  # as for channels_last
+            grad.data = slot.as_strided(grad.shape, strides).copy_(grad)
+            self._held[id(p)] = p, grad
+
+    @contextlib.contextmanager
+    def emptying(self) -> Iterator[None]:
+        """Surrounds a backward pass in which DDP averages all gradients.
+
+        Each leaves its bucket when the pass reaches its weight. So their memory grows while that
+        of the activations shrinks, as in the plain run.
+        """
+        with contextlib.ExitStack() as hooks:
+            with torch.enable_grad():
+                for p, grad in list(self._held.values()):
+                    if p.grad is grad:
+                        hook = functools.partial(self._move_out, p)
+                        hooks.enter_context(compat.node_of(p).register_prehook(hook))
+                    else:  # The pass may skip this weight, and DDP would still overwrite its slot.
+                        self._move_out(p)
+            yield
+
+    def empty(self) -> None:
+        for p, _ in list(self._held.values()):
+            self._move_out(p)
+
+    def _move_out(self, p: Tensor, *_: object) -> None:
+        if id(p) in self._held:
+            _, grad = self._held[id(p)]
+            with torch.inference_mode(False):
+                grad.data = grad.detach().clone()
+            del self._held[id(p)]
