@@ -42,6 +42,7 @@ class SplitRun:
         self._reported: set[str] = set()
         # Whether the log says that a module is split, by its name and the limit of tokens
         self._splits: dict[tuple[str, int | None], bool] = {}
+        self._group_size = 0
         self._sums = ""  # as the log has said
         self._is_explained = False  # the log says what is split, or why nothing is
         self._accelerator: weakref.ref[Any] | None = None  # that has prepared a model last
@@ -115,10 +116,11 @@ class SplitRun:
         _option_variables.skips_padding()  # raises for a wrong value, before a turn can fail of it
         return _option_variables.memory_options()
 
-    def note_split(self, name: str) -> None:
+    def note_split(self, names: str, size: int) -> None:
         """Logs the first module at once, and further ones together when a step or a round ends."""
         self._is_explained = True
-        key = name, self.threshold()
+        self._group_size = size
+        key = names, self.threshold()
         is_due = key in self._splits or not self._splits
         self._splits.setdefault(key, False)
         if is_due:
@@ -131,7 +133,7 @@ class SplitRun:
         self._splits = dict.fromkeys(self._splits, True)
         threshold = self.threshold()
         limit = f", and runs batches of up to {threshold} tokens whole" if threshold else ""
-        size = self.size()
+        size = self._group_size
         groups = f"up to {size} ranks if needed" if self.is_auto else f"groups of {size} ranks"
         earlier, self._sums = self._sums, _who_sums()
         sums = "" if self._sums == earlier else self._sums

@@ -1000,8 +1000,8 @@ class _WithoutZeros(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-def bucket_slots(ddp: Any) -> dict[int, Tensor]:
-    """Returns each weight's part of the buckets of `ddp` by its id, or nothing if one is sparse.
+def bucket_slots(ddp: Any) -> list[tuple[Tensor, Tensor]]:
+    """Returns each weight of `ddp` with its part of the buckets, or nothing if one is sparse.
 
     The reducer shows its buckets only as the operands of `zeros_like`. If it made its zeros in
     another way, the result would be new memory, which is as right but saves nothing.
@@ -1010,9 +1010,9 @@ def bucket_slots(ddp: Any) -> dict[int, Tensor]:
         with _disable_current_modes(), _WithoutZeros():
             buckets = ddp.reducer._get_zeros_like_grad_buckets()
         pairs = (zip(x.parameters(), x.gradients(), strict=True) for x in buckets)
-        return {id(p): slot for p, slot in itertools.chain.from_iterable(pairs)}
+        return list(itertools.chain.from_iterable(pairs))
     except (AttributeError, RuntimeError):
-        return {}
+        return []
 
 
 def nccl_group(store: Any, rank: int, size: int, timeout: Any, device: torch.device) -> Any:

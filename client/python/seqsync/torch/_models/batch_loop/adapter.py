@@ -179,7 +179,7 @@ class TurnAdapter(Adapter):
                 "call draws in its own way. The run is like one with another seed, also in later "
                 "random numbers; to compare its weights with those of an unsplit run, set the "
                 "dropout to 0",
-                key="other masks",
+                key=("other masks", dropout.cause),
             )
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -27,18 +27,17 @@ class IdleBuckets:
         self._held: dict[int, tuple[Tensor, Tensor]] = {}  # a weight and its gradient, by its id
 
     @contextlib.contextmanager
-    def filling(self, ddp: Any, weights: Iterable[Tensor]) -> Iterator[None]:
+    def filling(self, ddp: Any) -> Iterator[None]:
         """Moves each gradient into its bucket as soon as the block's backward pass creates it.
 
         A gradient from before the block stays where it is, since the script may have a view of it.
         """
-        new = [p for p in weights if p.grad is None and id(p) not in self._held]
-        slots = compat.bucket_slots(ddp) if new else {}
         with contextlib.ExitStack() as hooks:
             with torch.enable_grad():
-                for p in (p for p in new if id(p) in slots):
-                    hook = functools.partial(self._move_in, p, slots[id(p)])
-                    hooks.enter_context(compat.node_of(p).register_hook(hook))
+                for p, slot in compat.bucket_slots(ddp):
+                    if p.requires_grad and p.grad is None:
+                        hook = functools.partial(self._move_in, p, slot)
+                        hooks.enter_context(compat.node_of(p).register_hook(hook))
             yield
 
     def _move_in(self, p: Tensor, slot: Tensor, *_: object) -> None:
@@ -60,7 +59,7 @@ class IdleBuckets:
         with contextlib.ExitStack() as hooks:
             with torch.enable_grad():
                 for p, grad in list(self._held.values()):
-                    if p.grad is grad:
+                    if p.requires_grad and p.grad is grad:
                         hook = functools.partial(self._move_out, p)
                         hooks.enter_context(compat.node_of(p).register_prehook(hook))
                     else:  # The pass may skip this weight, and DDP would still overwrite its slot.

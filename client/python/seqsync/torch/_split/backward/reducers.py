@@ -208,7 +208,7 @@ class DdpReducer(Reducer):
         return None
 
     def filling_buckets(self) -> contextlib.AbstractContextManager[None]:
-        return self._buckets.filling(self._ddp(), self.weights())
+        return self._buckets.filling(self._ddp())
 
     def empty_buckets(self) -> None:
         self._buckets.empty()

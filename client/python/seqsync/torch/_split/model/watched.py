@@ -182,7 +182,7 @@ class WatchedModel(WrappedModel):
             rank = self.runtime.group.rank % len(plan.sizes)
             training.add_batch(module, tokens, rank in plan.owners)
         name = "single layers" if module in self.layers else type(module).__name__
-        self.run.note_split(name)
+        self.run.note_split(name, self.run.size())
 
     def warn_of_whole(self, reason: str) -> None:
         """Records a call that runs whole without a plan."""
