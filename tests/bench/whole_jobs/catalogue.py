@@ -25,4 +25,5 @@ RECIPES = {
     "hunyuan": Recipe("hunyuan", "latent frames", 32, 60, (3, 6)),
     "speech": Recipe("speech", "seconds", 1200, 24),
     "ctc": Recipe("ctc", "seconds", 3600, 70),
+    "tts": Recipe("tts", "seconds", 1200, 22),
 }

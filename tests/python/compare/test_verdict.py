@@ -317,6 +317,17 @@ def test_the_verdict_says_if_nccl_takes_the_saving(added, is_named):
     assert (f"{added}.0 MiB more are in use outside PyTorch" in result["reason"]) == is_named
 
 
+@pytest.mark.parametrize("peak", [700, 1000])
+@pytest.mark.parametrize("kept, is_named", [(10, False), (300, True)])
+def test_the_verdict_names_the_gradients_beside_later_turns(peak, kept, is_named):
+    runs = [run(), run()]
+    runs[0].ranks[0].forward_bytes = 500 << 20
+    record = runs[1].ranks[0]
+    vars(record).update(peak_bytes=peak << 20, peak_phase=PeakPhase.FORWARD)
+    vars(record).update(kept_gradient_bytes=kept << 20, kept_gradient_text="Remove that hook")
+    assert ("Remove that hook" in report.as_json(judge(*runs), runs, "2")["reason"]) == is_named
+
+
 @pytest.mark.parametrize("shares, is_blamed", [([1.0], True), ([1.0, 0.5], False)])
 def test_a_whole_head_is_not_blamed_for_the_peak_beside_a_split_model(shares, is_blamed):
     runs = [run(), run()]

@@ -14,7 +14,7 @@ import pytest
 
 from seqsync.torch import _released
 
-RELEASES = "a3e76d3", "5f1cce2", "022cc5ab", "a165be47", "07dc2b9a", "dedd0721"
+RELEASES = "a3e76d3", "5f1cce2", "022cc5ab", "a165be47", "07dc2b9a", "dedd0721", "0887eb71"
 FOLDER = "client/python/"
 # These were undocumented parts of mechanisms that no longer exist, and 0.6 was released without
 # them. The first two are of 0.4. With the others, 0.5 ran a loop's body once for each turn.

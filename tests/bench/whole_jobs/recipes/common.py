@@ -6,6 +6,8 @@ import os
 import random
 
 import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 STEPS = 2  # the first one creates the optimizer's state
 SHARDED_STEPS = 3  # with sharded weights, the second still differs from later ones
@@ -83,3 +85,33 @@ def on_gpu(dtype=torch.bfloat16):
 
 def trainable(model):
     return [weight for weight in model.parameters() if weight.requires_grad]
+
+
+def train_under_ddp(description, make_model, loss_of_next_batch):
+    """Trains all weights in float32 with AdamW, validates and saves."""
+    options = start(description)
+    dist.init_process_group("nccl", device_id=device())
+    with on_gpu(torch.float32):
+        module = make_model(options.layers)
+    model = DistributedDataParallel(module)
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-5)
+    torch.manual_seed(rank())
+    log.watch(module)
+    log.end_phase("load")
+
+    for step, length in enumerate(own_lengths(options)):
+        loss_of_next_batch(model, length).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        log.end_phase(f"step {step + 1}")
+        if (step + 1) % validation_steps(options) == 0:
+            model.eval()
+            with torch.no_grad():
+                dist.all_reduce(loss_of_next_batch(model, own_lengths(options, True)[step]))
+            model.train()
+            log.end_phase("validate")
+
+    if rank() == 0:
+        torch.save(module.state_dict(), "last.pt")
+    log.end_phase("save")
+    dist.destroy_process_group()

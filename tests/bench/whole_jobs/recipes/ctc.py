@@ -4,7 +4,6 @@ It has 25,055 classes, and PyTorch's own encoder layers. The length is in second
 """
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -46,32 +45,7 @@ def loss_of_next_batch(model, seconds):
 
 
 def main():
-    options = common.start(__doc__)
-    dist.init_process_group("nccl", device_id=common.device())
-    with common.on_gpu(torch.float32):
-        recognizer = Recognizer(options.layers)
-    model = nn.parallel.DistributedDataParallel(recognizer)
-    optimizer = torch.optim.AdamW(model.parameters(), 1e-5)
-    torch.manual_seed(common.rank())
-    common.log.watch(recognizer)
-    common.log.end_phase("load")
-
-    for step, length in enumerate(common.own_lengths(options)):
-        loss_of_next_batch(model, length).backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        common.log.end_phase(f"step {step + 1}")
-        if (step + 1) % common.validation_steps(options) == 0:
-            model.eval()
-            with torch.no_grad():
-                dist.all_reduce(loss_of_next_batch(model, common.own_lengths(options, True)[step]))
-            model.train()
-            common.log.end_phase("validate")
-
-    if common.rank() == 0:
-        torch.save(recognizer.state_dict(), "last.pt")
-    common.log.end_phase("save")
-    dist.destroy_process_group()
+    common.train_under_ddp(__doc__, Recognizer, loss_of_next_batch)
 
 
 if __name__ == "__main__":

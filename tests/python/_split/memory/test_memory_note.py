@@ -16,6 +16,7 @@ from support.split.short import threshold
 from support.split.variable import set_variable
 from torch import nn
 from torch.cuda import OutOfMemoryError
+from torch.nn.parallel import DistributedDataParallel
 
 pytestmark = [pytest.mark.slow, pytest.mark.thorough]
 
@@ -62,6 +63,26 @@ def backward(job):
     job.nets[0].last.register_full_backward_hook(allocate_too_much)
     with noting(SPLIT, "SEQSYNC_TILE_TOKENS"):
         model(job.batch()).sum().backward()
+
+
+class Heavy(Net):
+    def __init__(self):
+        super().__init__()
+        self.tables = nn.ParameterList(torch.empty(1 << 28, device="cuda") for _ in range(15))
+
+    def forward(self, x):
+        mebibytes(40_000)  # which fits beside the weights and DDP's buckets, but no gradients
+        return super().forward(x) + sum(table[0] for table in self.tables)
+
+
+def beside_gradients(job):
+    model = DistributedDataParallel(Heavy().cuda())
+    with noting(SPLIT, "Later turns run beside 15.0 GiB of gradients", "under no_sync"):
+        with model.no_sync():
+            try:
+                model(job.batch()).sum().backward()
+            finally:
+                dist.barrier()
 
 
 def short_forward(job):
@@ -129,7 +150,7 @@ def run(folder, script, wrapper):
 
 
 SCRIPTS = forward, fragmented, backward, short_forward, short_backward, outside, never_found
-SCRIPTS += (after_a_short_step,)
+SCRIPTS += after_a_short_step, beside_gradients
 
 
 @pytest.mark.parametrize("script, wrapper", [*((x, "DDP") for x in SCRIPTS), (forward, "FSDP2")])

@@ -132,7 +132,9 @@ extern "C" cudaError_t cudaFuncGetAttributes(cudaFuncAttributes *attributes, con
     attributes->maxThreadsPerBlock = device.maxThreadsPerBlock;
     attributes->maxDynamicSharedSizeBytes = (int)device.sharedMemPerBlockOptin;
     attributes->numRegs = 32;
-    attributes->ptxVersion = attributes->binaryVersion = 10 * device.major + device.minor;
+    // PyTorch has no code for an L40S, which therefore runs that of an A10. CUB checks this.
+    int capability = 10 * device.major + device.minor;
+    attributes->ptxVersion = attributes->binaryVersion = capability == 89 ? 86 : capability;
     return cudaSuccess;
 }
 

@@ -1011,7 +1011,7 @@ def bucket_slots(ddp: Any) -> list[tuple[Tensor, Tensor]]:
             buckets = ddp.reducer._get_zeros_like_grad_buckets()
         pairs = (zip(x.parameters(), x.gradients(), strict=True) for x in buckets)
         return list(itertools.chain.from_iterable(pairs))
-    except (AttributeError, RuntimeError):
+    except (AttributeError, RuntimeError, ValueError):  # A sparse bucket lists no gradient.
         return []
 
 

@@ -120,6 +120,7 @@ def training_facts(
     is_frozen = not is_trainable(module)
     has_graph = is_frozen and any(x.requires_grad for x in tensors_of(inputs).values())
     beside = _trainable_beside(module) if is_frozen and not has_graph else []
+    is_training = module.training or any(x.training for x in (*beside, *tree.modules(module)))
     return TrainingFacts(
         is_trainers_model=thread.step is not None and thread.step.main is model,
         needs_wrapper=model.reducer.must_be_called,
@@ -127,7 +128,7 @@ def training_facts(
         is_sharded=model.communicates,
         has_trainable_weights=not is_frozen or bool(beside),
         input_needs_gradient=has_graph,
-        in_eval_mode=not any(x.training for x in (*beside, *tree.modules(module))),
+        in_eval_mode=not is_training,
         trained_anyway=frozenset(trained_anyway(model, module)),
     )
 

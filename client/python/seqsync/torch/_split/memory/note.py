@@ -173,8 +173,7 @@ def _split_call(error: BaseException, model: WatchedModel, batch: str) -> Situat
             return Situation(text, f"Replace that operator, or, {RULE_REMEDY}.")
     kept = model.weights.kept_gradients
     if shortage and kept and kept.nbytes >= _NOTABLE_SHARE * shortage.needed:
-        if not model.weights.missing_gradients(model.runtime.device):  # it is a later turn
-            text += f". {kept.text}"
+        text += f". {kept.text}"
     return Situation(text, remedy_for_turn(model))
 
 

@@ -31,7 +31,7 @@ class TrainedWeights:
         self._model = model
         self.hooked: list[weight_hooks.HookedWeight] = []  # as of the latest call
         self.local_gradients = LocalGradients(self.leaves, model.run.report)
-        self.kept_gradients: KeptGradients | None = None  # of the latest call in turns
+        self.kept_gradients: KeptGradients | None = None  # since the latest first turn
         # Those that its turns have trained, by id
         self._other_weights: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
 
@@ -81,13 +81,13 @@ class TrainedWeights:
             return f"the communication hook {hook} needs each rank's own gradients; remove it"
         return reducer.why_no_buckets()
 
-    def note_first_turn(self, device: torch.device) -> None:
-        """Precedes the first of several backward passes, and notes what stays beside the others."""
-        self.kept_gradients = None
-        if cause := self.why_no_buckets():
-            nbytes = int(self._model.reducer.kept_share * self.missing_gradients(device))
-            text = f"Later turns run beside {format_size(nbytes)} of gradients, since {cause}"
-            self.kept_gradients = KeptGradients(nbytes, text)
+    def gradients_to_keep(self, device: torch.device) -> KeptGradients | None:
+        """Precedes the first of several backward passes. Returns what stays beside the others."""
+        if not (cause := self.why_no_buckets()):
+            return None
+        nbytes = int(self._model.reducer.kept_share * self.missing_gradients(device))
+        text = f"Later turns run beside {format_size(nbytes)} of gradients, since {cause}"
+        return KeptGradients(nbytes, text)
 
     def needs_own_gradients(self) -> bool:
         """Returns whether the script may use the next call's gradients before their average."""

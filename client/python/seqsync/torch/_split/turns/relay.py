@@ -95,7 +95,7 @@ class CallInTurns:
         self.sums_on_owner = sums_on_owner
         self.is_in_smaller_group = request.runtime is not model.runtime
         self.is_of_wrapper = False  # the script has called DeepSpeed's engine, and not a part of it
-        self.anchor = torch.empty(0, device=request.runtime.device, requires_grad=True)
+        self.anchor = torch.empty(0, device=request.device, requires_grad=True)
         if request.options.fsdp1_call:
             self.anchor = request.options.fsdp1_call.linked(self.anchor)
         self.wish: Wish | None = None
@@ -189,6 +189,8 @@ class CallInTurns:
         # A planned step would come too late for an encoder that runs before the first attention.
         nbytes = max((nbytes for _, nbytes in self.plan.sizes), default=0)
         self.model.largest_turn.prepare_for(nbytes // self._request.runtime.group.size)
+        if self._request.has_gradients:
+            self.model.weights.kept_gradients = None
         with other_draws.diverted():
             value, is_differentiable = self._run()
         if not self._request.has_gradients:
@@ -288,7 +290,7 @@ class CallInTurns:
         """Runs the next forward pass. A replay takes them backwards, to keep the first graph."""
         if self._due:
             self._on_worker(self._due[-1].drop_graph)
-            heap.trim(self._request.runtime.device)
+            heap.trim(self._request.device)
         is_first = len(self._unstarted) == len(self._turns)
         turn = self._latest = self._unstarted.pop(0 if self._is_relayed else -1)
         self._due.append(turn)
@@ -607,17 +609,20 @@ class CallInTurns:
         """Runs the next backward pass."""
         turn = self._latest = self._due.pop()
         is_last = is_last and not (self._due or self._unstarted)
+        weights = self.model.weights
+        kept = weights.kept_gradients
         if turn is self._turns[0] and len(self._turns) > 1:
-            self.model.weights.note_first_turn(self._request.stream_device)
+            kept = weights.gradients_to_keep(self._request.stream_device)
         options = self._request.fsdp_options
         with options.restored() if self._unstarted else contextlib.nullcontext():
             outcome = turn.backward(grads, only, self._own_streams, is_last)
+        weights.kept_gradients = kept
         if turn.is_own:
             self._input_grads, self._own_streams, writes = outcome
             self._script_tensors.repeat(writes, self._line)
         del outcome  # whose tensors may have shards
         turn.free_shards()
-        heap.trim(self._request.runtime.device)
+        heap.trim(self._request.device)
         if self._unstarted and (not self.model.has_repeated or self._must_check_queue(turn)):
             self._repeat_once(turn)
         turn.changes = None
@@ -640,7 +645,7 @@ class CallInTurns:
         """
         turn.forward(self._request.surroundings.for_repeat().run_unobserved)
         turn.drop_graph(runs_backward)
-        heap.trim(self._request.runtime.device)
+        heap.trim(self._request.device)
 
     def _accumulate_with_graph(self, grads: Grads, wish: Wish) -> Grads:
         """Serves `backward(create_graph=True)`, which only an offered call can do."""

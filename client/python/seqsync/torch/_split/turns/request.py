@@ -190,7 +190,8 @@ class Request:
         self.only_measures = False  # The call begins again after a forward pass.
         self.may_fill_arguments = False  # with a hook, in this rank's own backward pass
         self.inner_outputs = InnerOutputs()  # once the script has them
-        self.stream_device = streams.device_of(runtime.device)
+        self.device = runtime.device  # once, since on CPUs that takes a walk of the model
+        self.stream_device = streams.device_of(self.device)
         self.surroundings = Surroundings(self.stream_device)
         self.fsdp_options = FsdpOptions(module, options.fsdp1_call)
         self._kept = kept_on_rank(arguments)

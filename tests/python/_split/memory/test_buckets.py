@@ -1,0 +1,141 @@
+"""Earlier turns keep their gradients in DDP's buckets, and the script cannot tell."""
+
+import pytest
+import torch
+from support.gpus import WITHOUT_VALUES, join
+from support.split.jobs import WIDTH, Net, cases, compare, compare_on_gpus, error
+from support.split.variable import set_variable
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from seqsync.compare.probe.facts import update_split
+from seqsync.compare.records import RankRecord
+
+pytestmark = pytest.mark.slow
+
+
+def keeps_gradients(job, make=Net, **options):
+    """Logs the gradients of each step only after the last, when an alias would have changed."""
+    model = job.wrap(make, **options)
+    kept = []
+    for _ in range(3):
+        x = job.batch()
+        job.backward(error(model(x), x), model)
+        grads = [p.grad for p in model.parameters() if p.grad is not None]
+        job.log += [len({g.untyped_storage().data_ptr() for g in grads if not g.is_sparse})]
+        job.log += [stride for g in grads if not g.is_sparse for stride in g.stride()]
+        kept += grads
+        job.step(model)
+    job.log += [g.to_dense().norm().item() for g in kept]
+
+
+class WithChannelsLast(Net):
+    def __init__(self):
+        super().__init__()
+        self.mix = nn.Conv2d(4, 4, (1, 3), padding=(0, 1)).to(memory_format=torch.channels_last)
+
+    def forward(self, x):
+        image = x.unflatten(-1, (4, -1)).transpose(1, 2)
+        return super().forward(self.mix(image).transpose(1, 2).flatten(2))
+
+
+class WithSparseTable(Net):
+    def __init__(self):
+        super().__init__()
+        self.table = nn.Embedding(8, WIDTH, sparse=True)
+
+    def forward(self, x):
+        return super().forward(x + self.table(torch.tensor([1], device=x.device)))
+
+
+class WithOptionalLayer(Net):
+    """The batch of one rank in each step uses a layer that the other's does not."""
+
+    def __init__(self):
+        super().__init__()
+        self.optional = nn.Linear(WIDTH, WIDTH)
+
+    def forward(self, x):
+        return super().forward(self.optional(x) if x.shape[1] % 2 else x)
+
+
+def channels_last(job):
+    keeps_gradients(job, WithChannelsLast)
+
+
+def sparse_table(job):
+    keeps_gradients(job, WithSparseTable)
+
+
+def optional_layer(job):
+    keeps_gradients(job, WithOptionalLayer, find_unused_parameters=True)
+
+
+def bucket_views(job):
+    keeps_gradients(job, gradient_as_bucket_view=True)
+
+
+LOOPS = keeps_gradients, channels_last, optional_layer, bucket_views
+
+
+@pytest.mark.oldest
+def test_the_script_sees_the_gradients_of_the_plain_run(launch):
+    launch(lambda: compare(2, cases("DDP", *LOOPS, sparse_table)) and None)
+
+
+@pytest.mark.prerelease
+def test_the_same_on_gpus(gpus, tmp_path):
+    gpus(compare_on_gpus, tmp_path, 2, cases("DDP", *LOOPS))
+
+
+class Wide(nn.Module):
+    """Has 256 MiB of weights, and about three times as much in activations."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.ModuleList(
+            nn.Sequential(nn.Linear(1024, 4096), nn.GELU(), nn.Linear(4096, 1024)) for _ in range(8)
+        )
+
+    def forward(self, x):
+        for layer in self.layers:
+            x = x + layer(x)
+        return x.square().mean()
+
+
+def added_by_a_step(model):
+    frames = torch.zeros(1, 2560, 1024, device="cuda")
+    for _ in range(3):  # DDP rebuilds its buckets in the second step
+        torch.cuda.reset_peak_memory_stats()
+        before = torch.cuda.memory_allocated()
+        model(frames).backward()
+        model.zero_grad()
+    return torch.cuda.max_memory_allocated() - before
+
+
+def what_compare_records():
+    record = RankRecord(0, 2, 1, "", {})
+    update_split(record)
+    return record.kept_gradient_bytes >> 20, record.kept_gradient_text
+
+
+def check_peaks(folder):
+    join(folder)
+    with torch.device("cuda"):
+        plain = added_by_a_step(Wide())
+        set_variable(2)
+        model = DistributedDataParallel(Wide())
+    assert added_by_a_step(model) < 0.65 * plain
+    assert what_compare_records() == (0, "")
+
+    model.module.layers[0][0].weight.register_hook(lambda grad: None)
+    share_with_hook = added_by_a_step(model) / plain
+    mebibytes, text = what_compare_records()
+    assert mebibytes == 256 and text.endswith("remove that hook"), (mebibytes, text)
+    return share_with_hook
+
+
+@pytest.mark.thorough
+def test_later_turns_run_beside_no_gradients_or_the_cause_is_known(gpus, tmp_path):
+    # With a hook, only the owner of the first turn keeps gradients.
+    assert max(gpus(check_peaks, tmp_path, env=WITHOUT_VALUES)) > 0.75
