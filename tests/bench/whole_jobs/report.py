@@ -18,7 +18,8 @@ LENGTHS_REACHED = {
     "qwen3-vl": {2: 7.0, 8: 8.4},
     "qwen2.5-vl": {2: 4.1, 8: 13.5},
     "ctc": {2: 7.0, 8: 10.4},
-    "dpo": {8: 6.4},  # which misses the goal
+    "dpo": {8: 6.4},  # These two miss the goal.
+    "tts": {8: 5.7},
 }
 LENGTH_SPREAD = 0.1  # since those figures are ratios of rounded lengths
 

@@ -77,7 +77,7 @@ class Heavy(Net):
 
 def beside_gradients(job):
     model = DistributedDataParallel(Heavy().cuda())
-    with noting(SPLIT, "Later turns run beside 15.0 GiB of gradients", "under no_sync"):
+    with noting("Later turns run beside 15.0 GiB of gradients", "under no_sync"):
         with model.no_sync():
             try:
                 model(job.batch()).sum().backward()
