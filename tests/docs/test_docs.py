@@ -94,6 +94,21 @@ def test_links(page):
     assert broken == []
 
 
+def test_commands_for_gpus_are_the_recommended_ones():
+    """Samples that show their output are for CPUs, and are `console` blocks."""
+    recommended = "NCCL_LAUNCH_ORDER_IMPLICIT=1 PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True"
+    launch = re.compile(r"^(SEQSYNC_SPLIT=|seqsync-compare |torchrun |#SBATCH)", re.M)
+    pages = [TOP / "README.md", TOP / ".github/CONTRIBUTING.md", *TOP.glob("docs/guide/*.md")]
+    commands = [
+        code
+        for page in pages
+        for _, language, code in FENCE.findall(page.read_text())
+        if language == "sh" and launch.search(code)
+    ]
+    assert commands
+    assert [code for code in commands if f"export {recommended}" not in code] == []
+
+
 def test_lengths():
     assert len((TOP / "README.md").read_text().splitlines()) <= 110
     guide = [page.read_text() for page in TOP.glob("docs/guide/*.md")]

@@ -4,7 +4,7 @@ Each has its lifetime, its targets and its reason. `_patching.py` explains the n
 for any name, and a word such as "hooks" for entries in a table of the library. The replacements
 come from the callers, so this module imports no library until it is patched.
 
-docs/development/architecture.md has this list too, and its test writes it.
+docs/development/patches.md has this list too, and its test writes it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The registry has every patch of a process, and the architecture page has the registry.
+"""The registry has every patch of a process, and the manual has the registry.
 
 To write that page's table again, run this in tests/python: python -m _split.patches.test_patches
 """
@@ -24,7 +24,7 @@ import seqsync
 from seqsync import _extensions, _patches
 from seqsync._patching import around, registry
 
-PAGE = Path(__file__).parents[4] / "docs/development/architecture.md"
+PAGE = Path(__file__).parents[4] / "docs/development/patches.md"
 HEADER = "| in force | targets | reason |\n|---|---|---|\n"
 
 
@@ -41,7 +41,7 @@ def page_with_table():
     return "".join([start, HEADER, *rows, end])
 
 
-def test_the_architecture_page_has_the_registry():
+def test_the_manual_has_the_registry():
     assert PAGE.read_text() == page_with_table(), __doc__
 
 
