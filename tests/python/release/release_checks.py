@@ -20,6 +20,7 @@ CONTINUED = {
     "a165be47": "a165be47.pt",
     "07dc2b9a": "07dc2b9a.pt",
     "dedd0721": "dedd0721.pt",
+    "0887eb71": "0887eb71.pt",
 }
 
 

@@ -49,6 +49,7 @@ JOBS = {
     "a165be47": (llama, bloom, plain, mmdit, checkpointed, separate),
     "07dc2b9a": (llama, bloom, plain, mmdit, checkpointed, separate),
     "dedd0721": (llama, bloom, plain, mmdit, checkpointed, separate),
+    "0887eb71": (llama, bloom, plain, mmdit, checkpointed, separate),
 }
 
 
