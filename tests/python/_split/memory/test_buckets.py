@@ -75,7 +75,25 @@ def bucket_views(job):
     keeps_gradients(job, gradient_as_bucket_view=True)
 
 
-LOOPS = keeps_gradients, channels_last, optional_layer, bucket_views
+def reads_old_bucket_views(job):
+    """They keep their values until a backward pass averages new gradients."""
+    model = job.wrap(Net, gradient_as_bucket_view=True)
+    old = []
+    for _ in range(3):
+        x = job.batch()
+        y = model(x)
+        job.log += [g.norm().item() for g in old]
+        error(y, x).backward(retain_graph=True)
+        old = [p.grad for p in model.parameters()]
+        model.zero_grad()
+        y.abs().mean().backward()
+        job.log += [g.norm().item() for g in old]
+        for p, grad in zip(model.parameters(), old, strict=True):
+            p.grad = grad
+        job.step(model)
+
+
+LOOPS = keeps_gradients, channels_last, optional_layer, bucket_views, reads_old_bucket_views
 
 
 @pytest.mark.oldest
@@ -103,13 +121,13 @@ class Wide(nn.Module):
         return x.square().mean()
 
 
-def added_by_a_step(model):
+def added_by_a_step(model, set_to_none=True):
     frames = torch.zeros(1, 2560, 1024, device="cuda")
     for _ in range(3):  # DDP rebuilds its buckets in the second step
         torch.cuda.reset_peak_memory_stats()
         before = torch.cuda.memory_allocated()
         model(frames).backward()
-        model.zero_grad()
+        model.zero_grad(set_to_none)
     return torch.cuda.max_memory_allocated() - before
 
 
@@ -127,6 +145,9 @@ def check_peaks(folder):
         model = DistributedDataParallel(Wide())
     assert added_by_a_step(model) < 0.65 * plain
     assert what_compare_records() == (0, "")
+
+    with_views = DistributedDataParallel(Wide().cuda(), gradient_as_bucket_view=True)
+    assert added_by_a_step(with_views, set_to_none=False) < 0.65 * plain
 
     model.module.layers[0][0].weight.register_hook(lambda grad: None)
     share_with_hook = added_by_a_step(model) / plain

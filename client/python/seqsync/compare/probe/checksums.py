@@ -38,7 +38,7 @@ def _contents(value: object) -> list[object]:
         return list(value.items())
     if isinstance(value, list | tuple):
         return list(value)
-    return list(getattr(value, "__dict__", {}).values())
+    return list(vars(value).values()) if type(value).__dictoffset__ else []
 
 
 def _parts_of_tensor(x: Tensor) -> Iterator[bytes]:

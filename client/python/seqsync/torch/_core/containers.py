@@ -58,6 +58,14 @@ def is_long_table(value: Any) -> bool:
     return SCALARS.issuperset(map(type, contents))
 
 
+def has_dict(value: object) -> bool:
+    """Returns whether `vars(value)` is a dict. A proxy's `__getattr__` may answer anything."""
+    try:
+        return isinstance(vars(value), dict)
+    except Exception:
+        return False
+
+
 def attributes_of(value: object) -> dict[Attribute, object]:
     """Returns the attributes of an object in the order of their names, with its slots."""
     kind: type = type(value)

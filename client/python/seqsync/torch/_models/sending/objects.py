@@ -51,7 +51,7 @@ def holders_of(model: nn.Module) -> dict[str, object]:
                 pending.extend((k, x, 0) for k, x in outside.items())
             elif depth < DEPTH_MAX and (is_plain(kind) or issubclass(kind, CONTAINERS)):
                 seen.add(id(value))
-                if is_plain(kind) and hasattr(value, "__dict__"):
+                if is_plain(kind) and containers.has_dict(value):
                     found[place] = value
                 if depth + 1 < DEPTH_MAX:
                     pending.append((place, value, depth + 1))

@@ -199,9 +199,13 @@ class DdpReducer(Reducer):
         return None
 
     def why_no_buckets(self) -> str | None:
-        # With `gradient_as_bucket_view`, the script may still read the buckets under `no_sync`.
         if not self.will_average():
             return "they accumulate under no_sync; shard the gradients with FSDP2 or ZeRO-2"
+        if getattr(self._ddp(), "gradient_as_bucket_view", False):
+            return (
+                "the script may still read old gradients in DDP's buckets, with "
+                "gradient_as_bucket_view=True; call zero_grad(set_to_none=False)"
+            )
         self._lists_buckets = self._lists_buckets or bool(compat.bucket_slots(self._ddp()))
         if not self._lists_buckets:
             return "DDP does not list its buckets, as with a sparse embedding; remove sparse=True"

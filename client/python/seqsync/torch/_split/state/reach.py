@@ -41,7 +41,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync import _packages
-from seqsync.torch._core.containers import SCALARS
+from seqsync.torch._core.containers import SCALARS, has_dict
 from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models.sending import contents, objects
 from seqsync.torch._models.sending.contents import Names
@@ -309,7 +309,7 @@ class Reach:
                 self._restricted(x.__name__, x)
         elif kind is types.BuiltinMethodType:  # such as `taken.append`
             self._pending.append((path, x.__self__, depth))
-        elif kind is threading.local or (objects.is_plain(kind) and hasattr(x, "__dict__")):
+        elif kind is threading.local or (objects.is_plain(kind) and has_dict(x)):
             self._add_object(path, x, depth)
 
     def _add_container(self, path: str, x: Any, depth: int) -> None:
@@ -494,7 +494,7 @@ def mutables_in(path: str, x: Any) -> Iterator[tuple[str, Any]]:
             continue
         seen.add(id(x))
         if not isinstance(x, (*contents.OPAQUE, *CONTAINERS)):
-            if not (objects.is_plain(type(x)) and hasattr(x, "__dict__")):  # type: ignore[arg-type]
+            if not (objects.is_plain(type(x)) and has_dict(x)):  # type: ignore[arg-type]
                 continue
             x = vars(x)
         if not isinstance(x, tuple | frozenset):

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from seqsync.torch._core.containers import SCALARS
+from seqsync.torch._core.containers import SCALARS, has_dict
 from seqsync.torch._models.sending import contents, objects
 from seqsync.torch._models.sending.values import CONTAINERS, is_scalar
 
@@ -73,5 +73,5 @@ def _is_part_of_model(x: Any) -> bool:
         return False
     if not objects.is_plain(kind):  # such as a future
         return not isinstance(x, np.ndarray | pathlib.PurePath | datetime.date)
-    attributes = list(getattr(x, "__dict__", {}).values())
+    attributes = list(vars(x).values()) if has_dict(x) else []
     return any(isinstance(value, nn.Module | nn.Parameter) for value in attributes)
