@@ -1,5 +1,7 @@
 """A rank's child inherits the variable, and may create the process group alone."""
 
+import sys
+
 import pytest
 from support.processes import TORCHRUN, finish
 
@@ -35,3 +37,37 @@ def test_the_child_of_one_rank_waits_for_nobody(place):
     options = "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"
     run = place.start(*TORCHRUN, *options, place.script(SCRIPT), SEQSYNC_SPLIT="auto")
     assert "the child has evaluated 2048" in finish(run)[0]
+
+
+# Rank 0 starts the other rank itself, as Lightning does, and does so again for a second trial.
+TRIALS = """
+    import socket, subprocess
+    import torch.distributed as dist
+    from seqsync._launching import attempt
+
+    def trial(rank, port):
+        dist.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=rank, world_size=2)
+        assert not attempt.is_lone_child()
+        dist.barrier()
+        dist.destroy_process_group()
+
+    if sys.argv[1:]:
+        trial(1, sys.argv[1])
+    else:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            port = server.getsockname()[1]
+        for _ in range(2):
+            other = subprocess.Popen([sys.executable, __file__, str(port)])
+            trial(0, port)
+            assert other.wait(timeout=120) == 0
+            with socket.socket() as client:
+                assert client.connect_ex(("127.0.0.1", port)), "the store has outlived its group"
+        say("both trials have ended")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_a_rank_may_start_the_others_twice(place):
+    run = place.start(sys.executable, place.script(TRIALS), SEQSYNC_SPLIT="auto")
+    assert "both trials have ended" in finish(run)[0]

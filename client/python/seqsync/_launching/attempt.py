@@ -9,6 +9,7 @@ lazily, it can do so alone. So it waits for nobody, and derives its name from th
 
 from __future__ import annotations
 
+import importlib
 import os
 from collections.abc import Callable
 from typing import Any
@@ -16,7 +17,7 @@ from typing import Any
 from seqsync._launching.rendezvous import distributed, group_store, innermost
 from seqsync._launching.same_variable import VariableCheck
 
-# A rank tells its children its process ID, the port and the size of its job, and the name.
+# A rank tells its children its process ID, its job's port and size, its rank, and the name.
 _VARIABLE = "_SEQSYNC_ATTEMPT"
 
 name = ""  # For a rank, it stays empty if the store ends with the ranks.
@@ -26,6 +27,8 @@ _is_lone_child = False
 def init_process_group(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Wraps PyTorch's function."""
     global name, _is_lone_child
+    # After the call, this would load functions that keep the group alive as a default argument.
+    importlib.import_module("seqsync.torch._internals.compat")
     result = original(*args, **kwargs)
     name = ""
     _is_lone_child = False
@@ -33,7 +36,7 @@ def init_process_group(original: Callable[..., Any], *args: Any, **kwargs: Any) 
     store = dist and _store(dist)
     if not (dist and isinstance(store, dist.TCPStore)) or dist.get_backend() == "fake":
         return result
-    job = f"{store.port}/{dist.get_world_size()}"
+    job = f"{store.port}/{dist.get_world_size()}/{dist.get_rank()}"
     pid, _, inherited = os.environ.get(_VARIABLE, "").partition(" ")
     parents_job, _, parents_name = inherited.partition(" ")
     if parents_job == job and pid != str(os.getpid()):

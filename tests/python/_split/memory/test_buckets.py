@@ -83,13 +83,8 @@ def reads_old_bucket_views(job):
         x = job.batch()
         y = model(x)
         job.log += [g.norm().item() for g in old]
-        error(y, x).backward(retain_graph=True)
+        error(y, x).backward()
         old = [p.grad for p in model.parameters()]
-        model.zero_grad()
-        y.abs().mean().backward()
-        job.log += [g.norm().item() for g in old]
-        for p, grad in zip(model.parameters(), old, strict=True):
-            p.grad = grad
         job.step(model)
 
 

@@ -500,6 +500,22 @@ def containers_that_hold_themselves(job):
     job.log += [net.small.calls, net.small["calls"], vars(net.large) is net.large]
 
 
+class Library:
+    """Has a function for every name, even `__dict__`, as numba's handle of LLVM does."""
+
+    __slots__ = ()
+
+    def __getattr__(self, name):
+        return abs
+
+
+def proxy_without_a_dict(job):
+    model = job.wrap(Net)
+    (net,) = job.nets
+    net.library = Library()
+    train(job, model, lambda x, _: error(model(x), x))
+
+
 FOR_ALL_WRAPPERS = (
     *(attributes, attribute_with_a_graph, global_variables, features_from_a_hook),
     *(arguments_are_changed, generators_of_the_model, checkpoints_draw_again, pipeline),
@@ -509,5 +525,5 @@ FOR_DDP = (
     *(gradients_of_the_model_itself, lora_beside, two_experts, block_swapping),
     *(swapping_by_tensor_hook, swapping_by_attribute, experts_and_swapping),
     *(experts_and_swapping_in_a_replay, oldest_entry_is_evicted, state_deep_in_the_model),
-    *(hook_on_the_node_of_a_weight, containers_that_hold_themselves),
+    *(hook_on_the_node_of_a_weight, containers_that_hold_themselves, proxy_without_a_dict),
 )
