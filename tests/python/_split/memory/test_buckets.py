@@ -155,3 +155,32 @@ def check_peaks(folder):
 def test_later_turns_run_beside_no_gradients_or_the_cause_is_known(gpus, tmp_path):
     # With a hook, only the owner of the first turn keeps gradients.
     assert max(gpus(check_peaks, tmp_path, env=WITHOUT_VALUES)) > 0.75
+
+
+class Tied(nn.Module):
+    """Its table has 256 MiB, and the two gradients of that table set the peak."""
+
+    def __init__(self):
+        super().__init__()
+        self.table = nn.Embedding(65536, 1024)
+        self.layers = nn.ModuleList(nn.Linear(1024, 1024) for _ in range(2))
+
+    def forward(self, x):
+        x = x + self.table(torch.zeros(x.shape[:2], dtype=torch.long, device=x.device))
+        for layer in self.layers:
+            x = layer(x)
+        return nn.functional.linear(x[:, -1], self.table.weight).square().mean()
+
+
+def peak_of_a_tied_table(folder):
+    join(folder)
+    with torch.device("cuda"):
+        plain = added_by_a_step(Tied())
+        set_variable(2)
+        model = DistributedDataParallel(Tied())
+    return added_by_a_step(model) / plain
+
+
+@pytest.mark.thorough
+def test_a_large_gradient_has_no_more_copies_than_in_the_plain_run(gpus, tmp_path):
+    assert max(gpus(peak_of_a_tied_table, tmp_path, env=WITHOUT_VALUES)) < 1.1

@@ -53,15 +53,17 @@ class IdleBuckets:
     def emptying(self) -> Iterator[None]:
         """Surrounds a backward pass in which DDP averages all gradients.
 
-        Each leaves its bucket when the pass reaches its weight. So their memory grows while that
-        of the activations shrinks, as in the plain run.
+        Each leaves its bucket once the pass has added to it. So their memory grows while that
+        of the activations shrinks, as in the plain run. Leaving earlier would put a third copy
+        of a large embedding's gradient beside the new one and its quotient.
         """
         with contextlib.ExitStack() as hooks:
             with torch.enable_grad():
                 for p, grad in list(self._held.values()):
                     if p.requires_grad and p.grad is grad:
-                        hook = functools.partial(self._move_out, p)
+                        hook = functools.partial(self._move_out_unless_added_to, p)
                         hooks.enter_context(compat.node_of(p).register_prehook(hook))
+                        hooks.enter_context(p.register_post_accumulate_grad_hook(self._move_out))
                     else:  # The pass may skip this weight, and DDP would still overwrite its slot.
                         self._move_out(p)
             yield
@@ -70,7 +72,12 @@ class IdleBuckets:
         for p, _ in list(self._held.values()):
             self._move_out(p)
 
-    def _move_out(self, p: Tensor, *_: object) -> None:
+    def _move_out_unless_added_to(self, p: Tensor, grads: tuple[Tensor | None]) -> None:
+        """Without a new gradient, older versions of PyTorch skip the hooks after accumulation."""
+        if grads[0] is None:
+            self._move_out(p)
+
+    def _move_out(self, p: Tensor) -> None:
         if id(p) in self._held:
             _, grad = self._held[id(p)]
             with torch.inference_mode(False):

@@ -194,26 +194,23 @@ def _assess_training(
     if fit.reason in (Reason.REQUIRED, Reason.ABOVE_LIMIT):  # whatever the peaks
         return Assessment(fit, facts.tokens)
     kept = model.reducer.kept_share * gradients[model]
-    peaks = _peaks(model, nearest, shape.samples, fit.defers_logits, space, kept)
+    peaks = _peaks(nearest, shape.samples, fit.defers_logits, model.run.size(), space, kept)
+    if not model.weights.why_no_buckets():
+        peaks = peaks._replace(later_turn=peaks.first_turn)
     return Assessment(fit, facts.tokens, peaks)
 
 
 def _peaks(
-    model: WatchedModel, nearest: Nearest, samples: int, defers: bool, space: Room, kept: float
+    nearest: Nearest, samples: int, defers: bool, ranks: int, space: Room, kept: float
 ) -> Peaks:
     """`kept` are the bytes of the gradients that a turn leaves on this rank."""
     demand, tokens, *_ = nearest
     assert demand
     if space.calls_left > 1:  # The first backward pass then runs beside the other calls.
         kept = 0
-    ranks = model.run.size()
     whole = demand.bytes_of_whole(tokens, samples, defers, kept)
     first_turn = demand.bytes_of_turn(tokens, samples, ranks, kept)
     later_turn = demand.bytes_of_turn(tokens, samples, ranks) + kept
-    if not model.weights.why_no_buckets():
-        # A weight's earlier gradient leaves its bucket while the new one is on its way.
-        at_end = kept + demand.weights.in_layer
-        later_turn = min(later_turn, demand.bytes_of_turn(tokens, samples, ranks, at_end))
     others = space.missing_gradients - kept
     peaks = (others + space.calls_left * x for x in (whole, first_turn, later_turn))
     return Peaks(*(math.ceil(min(x / max(space.free, 1), 1e9) * ALL_FREE) for x in peaks))
