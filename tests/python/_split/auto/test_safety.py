@@ -49,8 +49,10 @@ FULL_FINE_TUNE = TightJob(
 LONG = FULL_FINE_TUNE._replace(layers=2, has_checkpoints=True, autocasts=False, steps=4)
 # Each has the MiB of its GPU, and says whether its last step needs turns.
 JOBS = {
-    "needless turns": (FULL_FINE_TUNE, 20024, False),
-    "resumed": (FULL_FINE_TUNE._replace(resumes=True), 20024, False),
+    "short samples": (FULL_FINE_TUNE, 20024, True),
+    "resumed": (FULL_FINE_TUNE._replace(resumes=True), 20024, True),
+    # Without DDP's buckets, a later turn runs beside all gradients.
+    "needless turns": (FULL_FINE_TUNE._replace(wrapper="none"), 17200, False),
     "completions": (LONG._replace(loss="completions", longest=20000, growth=3), 16000, True),
     "transducer": (
         LONG._replace(model="transducer", width=512, longest=8000, growth=3),

@@ -92,11 +92,15 @@ class LargestShard:
             return
         is_first = not self._size
         self._size = size
-        if is_first or not torch.cuda.is_initialized() or _has_expandable_segments():
-            return
-        is_large = torch.cuda.memory_reserved() - torch.cuda.memory_allocated() >= _CACHE_MIN
-        if is_large and not torch.cuda.is_current_stream_capturing():
+        if not is_first and is_cache_worth_emptying():
             torch.cuda.empty_cache()
+
+
+def is_cache_worth_emptying() -> bool:
+    if not torch.cuda.is_initialized() or _has_expandable_segments():
+        return False
+    is_large = torch.cuda.memory_reserved() - torch.cuda.memory_allocated() >= _CACHE_MIN
+    return is_large and not torch.cuda.is_current_stream_capturing()
 
 
 def shortened(message: str) -> str:

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from seqsync.torch._core.gpu import allocator
 from seqsync.torch._internals import compat
 
 
@@ -67,6 +68,22 @@ class IdleBuckets:
                     else:  # The pass may skip this weight, and DDP would still overwrite its slot.
                         self._move_out(p)
             yield
+
+    @contextlib.contextmanager
+    def leaving_cached_blocks(self, ddp: Any) -> Iterator[None]:
+        """Surrounds the first average, and then gives its gradients new blocks of memory.
+
+        They lie in whichever blocks were cached, such as the huge ones of a frozen encoder. The
+        optimizer would create its states beside them, and so pin those blocks for the whole run.
+        """
+        unseen = set(self._held)  # The script has no view of these gradients.
+        yield
+        if unseen and allocator.is_cache_worth_emptying():
+            for p, slot in compat.bucket_slots(ddp):
+                if id(p) in unseen:
+                    self._move_in(p, slot)
+            torch.cuda.empty_cache()
+            self.empty()
 
     def empty(self) -> None:
         for p, _ in list(self._held.values()):

@@ -326,8 +326,10 @@ class DdpReducer(Reducer):
         self.is_due = not (ddp.find_unused_parameters or all(have_changed))
 
     def _average(self, loss: Tensor) -> None:
-        with self.armed(loss) as root:
-            root.backward()
+        with contextlib.ExitStack() as stack:
+            if not self.averages:
+                stack.enter_context(self._buckets.leaving_cached_blocks(self._ddp()))
+            stack.enter_context(self.armed(loss)).backward()
 
     @contextlib.contextmanager
     def armed(self, loss: Tensor) -> Iterator[Tensor]:
