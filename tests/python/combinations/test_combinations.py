@@ -1,5 +1,10 @@
 """Combinations of features train as one process does, over steps of changing shapes.
 
+A combination is a model, a mode, a wrapper, a transport, a precision and options from drawing.py.
+One that seqsync refuses or leaves whole needs a rule with its message there. The usual seeds cover
+every pair of values, and under SEQSYNC_SPLIT every value. A new value changes what each seed draws,
+so choose the seeds again.
+
 To try other seeds, give a range: SEQSYNC_TEST_SEEDS=100-119 pytest tests/python/combinations
 """
 

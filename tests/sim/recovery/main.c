@@ -2,6 +2,10 @@
  * Runs an elastic job under seeded faults, under a kill at each event of four windows, and in
  * directed scenarios; then checks that the job splits without the fencing rule or the term.
  *
+ * The engines are real, and the workers, etcd and the time are simulated. The faults kill and stop
+ * processes, cut links, and make the store slow or unreachable. Every run must end with the state
+ * of an undisturbed one, and at most one side of a partition may train.
+ *
  * usage: sim_recovery [--seeds N] [--stride N] [--json] [--trace RUN]
  *
  * --stride N takes every N-th kill. --trace prints the log of one run, named as in a failure.

@@ -1,5 +1,8 @@
 """Random batches at real sizes pass through both passes on mock GPUs, without values.
 
+The test therefore finds errors and hangs, but no wrong numbers. The draws aim at edge cases, such
+as a rank without tokens. A failure prints the seed and its batch.
+
 To try other seeds, give a range. Each then has up to 100 batches, and `-s` prints their counts:
 SEQSYNC_TEST_SEEDS=100-119 pytest -s tests/python/gpu/random_batches -k test_a_launch
 """
