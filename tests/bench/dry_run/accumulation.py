@@ -28,12 +28,12 @@ IN_TURNS = 4 * K, 16 * K, 32 * K
 MICRO_BATCHES = 480  # of each rank
 # By the longest document and the accumulation
 TARGETS = {
-    (8 * K, 4): Target(1.10, None, HOST_SPREAD),
-    (8 * K, 8): Target(1.05, None, HOST_SPREAD),
-    (8 * K, 16): Target(1.03, None, HOST_SPREAD),
-    (32 * K, 4): Target(0.67, None, HOST_SPREAD),
-    (32 * K, 8): Target(0.76, None, HOST_SPREAD),
-    (32 * K, 16): Target(0.91, None, HOST_SPREAD),
+    (8 * K, 4): Target(1.10, 1.156, HOST_SPREAD),
+    (8 * K, 8): Target(1.05, 1.064, HOST_SPREAD),
+    (8 * K, 16): Target(1.03, 1.05, HOST_SPREAD),
+    (32 * K, 4): Target(0.67, 0.735, HOST_SPREAD),
+    (32 * K, 8): Target(0.76, 0.834, HOST_SPREAD),
+    (32 * K, 16): Target(0.91, 0.959, HOST_SPREAD),
 }
 COMPARISON = workloads.Comparison(
     workloads.Documents(),
@@ -74,6 +74,9 @@ def run(name):
     for (longest, accumulation), target in TARGETS.items():
         batches = _draw(longest)
         title = f"{name}: documents up to {longest // K}k, accumulation {accumulation}"
+        met = [route for route in routes[0][longest, accumulation] if route]
+        split = sum(size > 1 for route in met for size in route)
+        print(f"{title}: {len(met)} meetings and {split} turns in {len(batches)} micro-batches")
         before = _seconds(batches, [None] * len(batches), accumulation, without)
         in_trainer = _seconds(batches, routes[0][longest, accumulation], accumulation, with_auto)
         in_own_loop = _seconds(batches, routes[0][longest, 1], accumulation, with_auto)

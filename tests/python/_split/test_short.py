@@ -248,3 +248,14 @@ def test_each_part_of_a_vision_language_model_must_fit():
         counts.add(sizes(text, patches), patches, {text, patches}, 2)
     assert counts.fit_in_each_part(sizes(70, 40))
     assert not counts.fit_in_each_part(sizes(190, 40))
+
+
+def test_a_sample_of_a_few_tokens_is_short():
+    def ids(tokens):
+        return {"input_ids": torch.ones(1, tokens, dtype=torch.long)}
+
+    counts = TokenCounts()
+    assert counts.predict(sizes_of(ids(5), 200)) == math.inf  # its data may be among the rest
+    counts.add(sizes_of(ids(2000), 200), 2000, {2000}, 2)
+    assert counts.predict(sizes_of(ids(5), 200)) == 5
+    assert counts.predict(sizes_of(ids(5), 1 << 20)) == math.inf

@@ -92,6 +92,11 @@ def _size_of(x: Tensor) -> InputSize:
     return InputSize(elements, elements // x.shape[-1], elements // channels)
 
 
+def _is_small_pickle(name: str, size: InputSize) -> bool:
+    """Beside an input that explains the tokens, it means only that the sample is very short."""
+    return name == _PICKLE and size.elements <= _LARGE_PICKLE
+
+
 @dataclasses.dataclass
 class _Seen:
     """Summarizes the sizes that one input has had in all split calls so far."""
@@ -174,6 +179,6 @@ class TokenCounts:
         others = [
             size.rows if name in known else size.most_tokens
             for name, size in sizes.items()
-            if name not in with_tokens
+            if name not in with_tokens and not _is_small_pickle(name, size)
         ]
         return max([round(tokens, 3) + self._joined, *others])
