@@ -16,7 +16,7 @@ BARS = "without\nseqsync", "2 GPUs", "4 GPUs", "8 GPUs"
 STEPS = {
     "Llama 8B, documents up to 128k": "Llama 8B, mixed lengths up to 128k",
     "Wan 14B, mixed clips": "Wan 14B, mixed clips",
-    "all of 10k without checkpoints": "Llama 8B, equal lengths of 10k",
+    "all of 10k without checkpoints": "Llama 8B, equal lengths, no checkpoints",
 }
 RUNS = "without\nseqsync", "SEQSYNC_SPLIT\n=auto", "sorted, without\nseqsync"
 
@@ -41,7 +41,7 @@ def draw(axes: Axes, title: str, names: tuple[str, ...], values: list[str]) -> N
 def main() -> None:
     figure = Figure(figsize=(10, 5), layout="constrained")
     top, bottom = figure.subfigures(2, hspace=0.08)
-    top.suptitle("Longest sample that a whole job fits on H100s, extrapolated from mock GPUs")
+    top.suptitle("Longest sample that fits on H100s, extrapolated from mock GPUs")
     for axes, (job, title) in zip(top.subplots(1, len(TITLES)), TITLES.items(), strict=True):
         _, unit, _, *lengths = cells_of(f"`{job}`: ")
         draw(axes, f"{title}, {unit}", BARS, lengths)

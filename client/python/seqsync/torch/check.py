@@ -1,5 +1,6 @@
 """Compares attention, a model and fused kernels across ranks with one process.
 
+    export NCCL_LAUNCH_ORDER_IMPLICIT=1 PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True
     torchrun --nproc-per-node 8 -m seqsync.torch.check [--bench]
 
 Starts two ranks unless a launcher has started it. Prints the largest relative error of the output

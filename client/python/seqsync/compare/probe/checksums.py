@@ -38,7 +38,8 @@ def _contents(value: object) -> list[object]:
         return list(value.items())
     if isinstance(value, list | tuple):
         return list(value)
-    return list(vars(value).values()) if type(value).__dictoffset__ else []
+    attributes = getattr(value, "__dict__", None)  # A proxy's `__getattr__` may answer anything.
+    return list(attributes.values()) if isinstance(attributes, dict) else []
 
 
 def _parts_of_tensor(x: Tensor) -> Iterator[bytes]:
