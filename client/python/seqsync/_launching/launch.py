@@ -228,8 +228,11 @@ def _namespace(kind: str) -> str:
 
 def _directory_identity() -> str:
     """Is equal in containers that see one directory for the daemon, and each other's processes."""
-    path = base_directory()
-    status = os.stat(path)
+    try:
+        path = base_directory()
+        status = os.stat(path)
+    except OSError:  # The supervisor meets this error too, and explains it.
+        return _namespace("mnt")
     return f"{path} {status.st_dev} {status.st_ino} {_namespace('pid')}"
 
 
