@@ -1007,7 +1007,7 @@ def bucket_slots(ddp: Any) -> list[tuple[Tensor, Tensor]]:
     another way, the result would be new memory, which is as right but saves nothing.
     """
     try:
-        with _disable_current_modes(), _WithoutZeros():
+        with _disable_current_modes(), _WithoutZeros():  # type: ignore[no-untyped-call]
             buckets = ddp.reducer._get_zeros_like_grad_buckets()
         pairs = (zip(x.parameters(), x.gradients(), strict=True) for x in buckets)
         return list(itertools.chain.from_iterable(pairs))
