@@ -52,13 +52,9 @@ WORKLOADS = {
 }
 PHASES = {"validation": "short validation", "decoding": "a script's own decoding loop"}
 PHASE_REPEATS = 8
-PHASE_TARGETS = {
-    "validation": Target(1.1, reached=1.216, spread=0.15),
-    "decoding": Target(1.1, reached=1.401, spread=0.05),
-}
+PHASE_TARGETS = {"validation": Target(1.1), "decoding": Target(1.1, reached=1.401, spread=0.05)}
 SPLITS = {"auto": "auto", "split": "=2"}  # the kinds of jobs under the variable, and their labels
 PEERS = {"plain": "the plain run", "sorted": "sorted batches", "ulysses": "Ulysses"}
-# Short clips run whole, so their ratio over Ulysses would judge Ulysses and the machine.
 TIME_TARGETS = {
     ("auto", "mixed", "plain"): Target(0.8, reached=0.748, spread=0.07),
     ("auto", "mixed", "ulysses"): Target(1.0, reached=1.038, spread=0.05),
@@ -70,6 +66,7 @@ TIME_TARGETS = {
     ("split", "mixed", "sorted"): Target(None, reached=1.187, spread=0.05),
     ("split", "mixed", "ulysses"): Target(None, reached=1.083, spread=0.05),
     ("split", "equal", "ulysses"): Target(1.0, reached=0.957, spread=0.05),
+    ("split", "short", "ulysses"): Target(None, reached=0.793, spread=0.05),
 }
 MEMORY_TARGETS = {2: Target(0.6, reached=0.52), 4: Target(0.33, reached=0.266)}
 LARGEST_ERROR = 1e-5

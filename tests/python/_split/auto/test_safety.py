@@ -51,8 +51,13 @@ LONG = FULL_FINE_TUNE._replace(layers=2, has_checkpoints=True, autocasts=False, 
 JOBS = {
     "short samples": (FULL_FINE_TUNE, 20024, True),
     "resumed": (FULL_FINE_TUNE._replace(resumes=True), 20024, True),
-    # Without DDP's buckets, a later turn runs beside all gradients.
+    # Without DDP's buckets, a later turn runs beside all gradients. The GPU lacks their bytes.
     "needless turns": (FULL_FINE_TUNE._replace(wrapper="none"), 17200, False),
+    "needless after a resume": (
+        FULL_FINE_TUNE._replace(wrapper="none", resumes=True),
+        17200,
+        False,
+    ),
     "completions": (LONG._replace(loss="completions", longest=20000, growth=3), 16000, True),
     "transducer": (
         LONG._replace(model="transducer", width=512, longest=8000, growth=3),

@@ -1,5 +1,7 @@
 """Earlier turns keep their gradients in DDP's buckets, and the script cannot tell."""
 
+from unittest import mock
+
 import pytest
 import torch
 from support.gpus import WITHOUT_VALUES, join
@@ -10,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from seqsync.compare.probe.facts import update_split
 from seqsync.compare.records import RankRecord
+from seqsync.torch._core.gpu import allocator
 
 pytestmark = pytest.mark.slow
 
@@ -99,6 +102,17 @@ def test_the_script_sees_the_gradients_of_the_plain_run(launch):
 @pytest.mark.prerelease
 def test_the_same_on_gpus(gpus, tmp_path):
     gpus(compare_on_gpus, tmp_path, 2, cases("DDP", *LOOPS))
+
+
+def compare_with_a_large_cache(folder):
+    with mock.patch.object(allocator, "is_cache_worth_emptying", return_value=True) as asked:
+        compare_on_gpus(folder, 2, cases("DDP", *LOOPS))
+    assert asked.called
+
+
+@pytest.mark.thorough
+def test_gradients_keep_their_values_when_they_leave_cached_blocks(gpus, tmp_path):
+    gpus(compare_with_a_large_cache, tmp_path)
 
 
 class Wide(nn.Module):

@@ -329,7 +329,8 @@ class DdpReducer(Reducer):
         with contextlib.ExitStack() as stack:
             if not self.averages:
                 stack.enter_context(self._buckets.leaving_cached_blocks(self._ddp()))
-            stack.enter_context(self.armed(loss)).backward()
+            root = stack.enter_context(self.armed(loss))
+            root.backward()
 
     @contextlib.contextmanager
     def armed(self, loss: Tensor) -> Iterator[Tensor]:
