@@ -96,10 +96,16 @@ std::string shared_folder()
     return folder;
 }
 
+// The first call comes from the thread that creates a communicator. The thread that runs the
+// collectives must not read the environment, since getenv() can crash beside Python's setenv().
 int own_slot()
 {
-    static const int slot = table().processes++ % SLOTS;
-    return slot;
+    static const int own = [] {
+        const int slot = table().processes++ % SLOTS;
+        table().slots[slot].rank = own_rank();
+        return slot;
+    }();
+    return own;
 }
 
 Stall::~Stall()
@@ -119,7 +125,6 @@ void Stall::go_on(const std::string &call, const std::vector<int> &peers)
 {
     Slot &own = table().slots[own_slot()];
     if (!has_begun) {
-        own.rank = own_rank();
         snprintf(own.call, sizeof own.call, "%s", call.c_str());
         own.peers.reset();
         for (int peer : peers)
