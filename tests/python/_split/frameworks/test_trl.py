@@ -54,6 +54,11 @@ def classifier():
     return transformers.LlamaForSequenceClassification(config)
 
 
+def in_float64():
+    """RLOO's loss is a sum of large terms that cancel. In float32, only their rounding is left."""
+    return tiny().double()
+
+
 def experimental(home, name, data, options=(), **others):
     return case(name, data, options, home=f"trl.experimental.{home}", **others)
 
@@ -71,7 +76,7 @@ OTHERS = {
     "DPO, LoRA": case("DPO", pairs, {"ld_alpha": 0.5}, peft_config=lora),
     "DPO, noise": case("DPO", pairs, {"neftune_noise_alpha": 5.0}, peft_config=lora),
     "GRPO, KL": case("GRPO", prompts, SAMPLING | {"beta": 0.1}, peft_config=lora, **REWARDED),
-    "RLOO": case("RLOO", prompts, SAMPLING, peft_config=lora, **REWARDED),
+    "RLOO": case("RLOO", prompts, SAMPLING, new_model=in_float64, peft_config=lora, **REWARDED),
     "Reward": case("Reward", pairs, EVALUATING, new_model=classifier),
     "KTO": case("KTO", judged, PAIRED, ref_model=other_model),
     "Distillation": case(

@@ -8,6 +8,7 @@ from unittest import mock
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import seqsync.torch
 from support.split.jobs import PROBES, WIDTH, Block, Net, error, expecting
@@ -183,6 +184,21 @@ def language_model(job):
         loss, logits = model(ids)
         job.backward(loss + F.cross_entropy(logits[0, :-1], ids[0, 1:]), model)
         job.step(model)
+
+
+@expecting(whole=True)
+def updates_of_language_model(job):
+    """Compares each update before it is rounded into the weights. ZeRO's clipping makes the updates
+    so small that the tolerance is less than the last bit of one weight."""
+    updates = []
+
+    def note_update(optimizer, *_):
+        for group in optimizer.param_groups:
+            updates.extend(-group["lr"] * p.grad.flatten() for p in group["params"])
+
+    with register_optimizer_step_post_hook(note_update):
+        language_model(job)
+    job.change_of_weights = lambda: torch.cat(updates)
 
 
 LOOPS = (
