@@ -137,7 +137,9 @@ extern "C" cudaError_t cudaGetDevice(int *device)
 
 extern "C" cudaError_t cudaSetDevice(int device)
 {
-    if ((size_t)device >= visible_devices().size())
+    // NCCL's watchdog selects a GPU that is in use, and must not read the environment.
+    const bool is_in_use = device >= 0 && device < DEVICES && has_context[device];
+    if (!is_in_use && (size_t)device >= visible_devices().size())
         return (cudaError_t)fail(cudaErrorInvalidDevice);
     selected_device = device;
     open_context(__func__);

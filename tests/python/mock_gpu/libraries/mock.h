@@ -11,7 +11,8 @@ namespace mock
 // Settings and findings (findings.cpp)
 
 // Returns the environment variable MOCK_GPU_<name>. It is read at each use, so that a forked
-// process can still choose its GPU.
+// process can still choose its GPU. Do not call it where NCCL's watchdog or the thread for
+// collectives runs, since getenv() can crash while Python's main thread calls setenv().
 double setting(const char *name, double fallback);
 int own_rank();
 

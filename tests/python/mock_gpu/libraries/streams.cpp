@@ -59,7 +59,7 @@ struct CUstream_st {
 
 struct CUevent_st {
     int device = 0;
-    double recorded_at = 0;
+    double ready_at = 0;
     uint64_t polled_after = 0; // this many launches of the process
     int failed_polls = 0;      // since then
     mock::Clock clock;
@@ -193,11 +193,11 @@ void wait_for(Lock &lock, Clock clock) // a copy, since other threads go on duri
 
 // A poll that succeeded at once would order all later work after the event, and so hide races that
 // a host far ahead of its GPU would meet. So work takes MOCK_GPU_LAG seconds unless it is awaited.
-cudaError_t poll(const Clock &clock, double since)
+cudaError_t poll(const Clock &clock, double ready_at)
 {
     if (clock.collective > finished_collectives)
         return cudaErrorNotReady;
-    if (!known.follows(clock) && now() < since + setting("LAG", 1))
+    if (!known.follows(clock) && now() < ready_at)
         return cudaErrorNotReady;
     learn(clock);
     return cudaSuccess;
@@ -463,9 +463,10 @@ extern "C" cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t handle)
     Stream &stream = stream_of({current_device(), handle});
     if (stream.device != event->device)
         return (cudaError_t)fail(cudaErrorInvalidResourceHandle);
-    event->recorded_at = now();
+    const double recorded_at = now();
+    event->ready_at = recorded_at + setting("LAG", 1);
     if (is_idle)
-        stream.clock.seconds = std::max(stream.clock.seconds, event->recorded_at);
+        stream.clock.seconds = std::max(stream.clock.seconds, recorded_at);
     event->clock = stream.clock;
     return cudaSuccess;
 }
@@ -478,7 +479,7 @@ extern "C" cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t 
 extern "C" cudaError_t cudaEventQuery(cudaEvent_t event)
 {
     Lock lock(streams_mutex);
-    if (poll(event->clock, event->recorded_at) == cudaSuccess)
+    if (poll(event->clock, event->ready_at) == cudaSuccess)
         return cudaSuccess;
     if (std::exchange(event->polled_after, launches_so_far) != launches_so_far)
         event->failed_polls = 0;
@@ -506,7 +507,7 @@ extern "C" cudaError_t cudaEventElapsedTime(float *milliseconds, cudaEvent_t sta
     constexpr double RESOLUTION = 2e-6;
     Lock lock(streams_mutex);
     for (cudaEvent_t event : {start, end})
-        if (poll(event->clock, event->recorded_at) != cudaSuccess)
+        if (poll(event->clock, event->ready_at) != cudaSuccess)
             return (cudaError_t)fail(cudaErrorNotReady);
     *milliseconds = (float)(1e3 * std::max(end->clock.seconds - start->clock.seconds, RESOLUTION));
     return cudaSuccess;
