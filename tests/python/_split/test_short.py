@@ -74,7 +74,8 @@ def test_replays_further_calls_and_logits(launch, wrapper):
 @pytest.mark.xdist_group("frameworks")
 def test_zero(launch, with_deepspeed):
     functions = short.mixed, short.mixed_in_a_replay, short.two_calls
-    functions += short.loss_in_the_backward_pass, short.updates_of_language_model
+    functions += short.loss_in_the_backward_pass, short.unclipped_language_model
+    functions += (short.updates_of_language_model,)
     on_zero = cases("ZeRO-2", *functions) + cases("ZeRO-3", *functions)
     for mixed, *_, with_logits in probes_by_rank(launch(compare, 2, on_zero)):
         assert mixed["steps"][2] == [-200, 30]  # all ranks make each pass

@@ -55,8 +55,15 @@ def classifier():
 
 
 def in_float64():
-    """RLOO's loss is a sum of large terms that cancel. In float32, only their rounding is left."""
     return tiny().double()
+
+
+def rloo_in_float32(folder):
+    """RLOO's loss is a sum of large terms that cancel, so in float32 only their rounding is left.
+    This case compares the weights and the other logs. The one in float64 also checks the loss."""
+    logs, change = case("RLOO", prompts, SAMPLING, peft_config=lora, **REWARDED)(folder)
+    losses = "loss", "train_loss"
+    return [{key: x for key, x in log.items() if key not in losses} for log in logs], change
 
 
 def experimental(home, name, data, options=(), **others):
@@ -76,7 +83,10 @@ OTHERS = {
     "DPO, LoRA": case("DPO", pairs, {"ld_alpha": 0.5}, peft_config=lora),
     "DPO, noise": case("DPO", pairs, {"neftune_noise_alpha": 5.0}, peft_config=lora),
     "GRPO, KL": case("GRPO", prompts, SAMPLING | {"beta": 0.1}, peft_config=lora, **REWARDED),
-    "RLOO": case("RLOO", prompts, SAMPLING, new_model=in_float64, peft_config=lora, **REWARDED),
+    "RLOO": rloo_in_float32,
+    "RLOO, float64": case(
+        "RLOO", prompts, SAMPLING, new_model=in_float64, peft_config=lora, **REWARDED
+    ),
     "Reward": case("Reward", pairs, EVALUATING, new_model=classifier),
     "KTO": case("KTO", judged, PAIRED, ref_model=other_model),
     "Distillation": case(

@@ -176,9 +176,9 @@ class LanguageModel(nn.Module):
 
 
 @expecting(whole=True)
-def language_model(job):
+def language_model(job, **options):
     """Its logits outweigh its layers. One loss is inside the model, and one outside."""
-    model = job.wrap(LanguageModel)
+    model = job.wrap(LanguageModel, **options)
     for tokens in each_step(job):
         ids = torch.randint(4096, (1, tokens), device=job.device)
         loss, logits = model(ids)
@@ -187,9 +187,15 @@ def language_model(job):
 
 
 @expecting(whole=True)
+def unclipped_language_model(job):
+    """Compares the weights under ZeRO. With its clipping, they change so little that one weight's
+    last bit exceeds the tolerance."""
+    language_model(job, gradient_clipping=0.0)
+
+
+@expecting(whole=True)
 def updates_of_language_model(job):
-    """Compares each update before it is rounded into the weights. ZeRO's clipping makes the updates
-    so small that the tolerance is less than the last bit of one weight."""
+    """Compares SGD's updates with ZeRO's clipping, before they are rounded into the weights."""
     updates = []
 
     def note_update(optimizer, *_):
