@@ -123,6 +123,7 @@ def _with_crashes(folder):
     with Service(folder) as service:
 
         def loss_of(model, x, number):
+            dist.barrier()  # or the other rank could still be planning the previous call
             if number in (9, 17, 21) and is_split_rank_0():  # each of which skips its meeting
                 service.restart(number % 8 // 4, signal.SIGKILL)
             dist.barrier()
