@@ -1,15 +1,17 @@
 """seqsync-compare on real runs of trainer.py."""
 
+import itertools
 import json
 import os
 import re
 import shutil
 import signal
 import sys
+import time
 from pathlib import Path
 
 import pytest
-from support.processes import until
+from support.processes import DEADLINE, until
 
 from compare.commands import COMPARE, report_in
 
@@ -227,6 +229,61 @@ def test_ctrl_c_ends_ranks_that_ignore_sigterm(start, finish, place):
     until(lambda: list(place.tmp.glob("*/plain-run/rank-*.json")), "the first step")
     process.send_signal(signal.SIGINT)
     finish(process, 130)
+
+
+def test_any_number_of_signals_ends_the_tool_and_its_command(start, finish, place, out):
+    numbers = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
+    process = start("sh", "-c", "rm out/log.txt; exec sleep 1000")
+    until(lambda: not (out / "log.txt").exists(), "the removal")
+    deadline = time.monotonic() + DEADLINE
+    for number in itertools.cycle(numbers):
+        process.send_signal(number)
+        if process.poll() is not None:
+            break
+        assert time.monotonic() < deadline, "the tool does not end"
+    # After the clean-up, a signal ends the tool directly.
+    assert any(process.returncode in (128 + number, -number) for number in numbers)
+    assert "all are back" in finish(process, process.returncode)
+    assert (out / "log.txt").read_text() == "old\n"
+
+
+SIGNAL_BEFORE_CALL = """
+import pkgutil, signal, sys
+from seqsync.compare import command
+
+path, _, name = sys.argv[1].rpartition(".")
+owner = pkgutil.resolve_name(path)
+original = getattr(owner, name)
+
+def signaled(*args, **kwargs):
+    signal.raise_signal(signal.SIGTERM)
+    signal.raise_signal(signal.SIGTERM)
+    return original(*args, **kwargs)
+
+setattr(owner, name, signaled)
+del sys.argv[1 : sys.argv.index("seqsync.compare") + 1]
+sys.exit(command.main())
+"""
+
+
+@pytest.mark.parametrize(
+    "call, script",
+    [
+        ("seqsync.compare.command.Runner", "exec sleep 1000"),
+        ("subprocess.Popen", "exec sleep 1000"),
+        ("seqsync.compare.runs.SaveWatch.wait", "sleep 1000 &"),
+        ("seqsync.compare._processes.end_all", "sleep 1000 &"),
+        ("seqsync.compare.runs.Runner.summarize_files", "true"),
+    ],
+    ids=["before-the-runs", "launch", "save", "clean-up", "summary"],
+)
+def test_signals_in_any_phase_leave_nothing_behind(start, finish, call, script):
+    under = sys.executable, "-c", SIGNAL_BEFORE_CALL, call
+    assert "UNDECIDED" not in finish(start("sh", "-c", script, under=under), 143)
+
+
+def test_it_ignores_a_hangup_under_nohup(start, finish):
+    assert "UNDECIDED" in finish(start("sh", "-c", "kill -HUP $PPID $$", under=["nohup"]), 2)
 
 
 def test_a_failing_command_shows_its_error_and_leaves_no_process(start, finish, place):

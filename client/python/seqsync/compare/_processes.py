@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import os
 import signal
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
@@ -14,6 +15,8 @@ from pathlib import Path
 _POLL_SECONDS = 0.05
 _TERMINATION_SECONDS = 10  # between SIGTERM and SIGKILL, and again after SIGKILL
 _PR_SET_CHILD_SUBREAPER = 36
+
+_received: dict[int, object] = {}  # the keys are the numbers of signals
 
 
 def adopt_orphans() -> None:
@@ -43,18 +46,26 @@ def with_variable(assignment: str) -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def uninterrupted() -> Iterator[None]:
-    """Delays Ctrl-C and the like. A signal mask would not do, as other threads receive them too."""
-    interrupts = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
-    received: list[int] = []
-    handlers = {x: signal.signal(x, lambda number, _: received.append(number)) for x in interrupts}
+def deferred_signals() -> Iterator[None]:
+    """Delays Ctrl-C and the like until `exit_if_signaled` or the end of the block.
+
+    An exception from a handler could cut the start or the clean-up of a run short.
+    """
+    numbers = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
+    handled = [x for x in numbers if signal.getsignal(x) is not signal.SIG_IGN]  # as under nohup
+    for number in handled:
+        signal.signal(number, _received.setdefault)  # A Python function could recurse.
     try:
         yield
     finally:
-        for interrupt, handler in handlers.items():
-            signal.signal(interrupt, handler)
-        for number in received:
-            signal.raise_signal(number)
+        for number in handled:
+            signal.signal(number, signal.SIG_DFL)
+        exit_if_signaled()
+
+
+def exit_if_signaled() -> None:
+    if _received:
+        sys.exit(128 + min(_received))
 
 
 def end_all(processes: Callable[[], Collection[int]], killed: Collection[int]) -> None:

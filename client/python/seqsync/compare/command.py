@@ -10,14 +10,13 @@ import json
 import os
 import re
 import shutil
-import signal
 import sys
 import tempfile
 import traceback
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-from seqsync.compare import measures, report, verdict
+from seqsync.compare import _processes, measures, report, verdict
 from seqsync.compare._guard import srun
 from seqsync.compare._progress import ProgressLines
 from seqsync.compare.runs import FILE_LIST, CommandRun, Ending, Runner
@@ -204,11 +203,6 @@ def _with_perturbed_run(runner: Runner, outcome: _Outcome) -> _Outcome:
     )
 
 
-def _exit_on(number: int, _frame: object) -> NoReturn:
-    """The exception passes through the code that ends the run's processes."""
-    sys.exit(128 + number)
-
-
 def main() -> int:
     """Python would end with the status 1 for an exception, which here means "different"."""
     try:
@@ -221,35 +215,33 @@ def main() -> int:
 
 
 def _main(options: argparse.Namespace) -> int:
-    for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
-        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
-            signal.signal(number, _exit_on)
-    folder = Path(tempfile.mkdtemp(prefix="seqsync-compare-"))
-    progress = ProgressLines()
-    progress.say(f"runs the command at least twice; its output goes to {folder}")
-    runner = Runner(
-        options.command,
-        options.steps,
-        options.timeout,
-        folder,
-        progress.say,
-        options.overwrite,
-        status=progress.status,
-    )
-    keeps_output = False
-    try:
-        result, runs, judged = _compare(runner, options.split)
-        keeps_output = result.kind is not VerdictKind.SAME
-        text = report.text(result, runs, judged, rest=_FULL_RESULT)
-        if (full := report.text(result, runs, judged)) != text:
-            (folder / _FULL_RESULT).write_text(full + "\n")
-    finally:
-        runner.summarize_files()
-        lists = [name for name in (FILE_LIST, _FULL_RESULT) if (folder / name).exists()]
-        if keeps_output or lists or runner.holds_files:
-            progress.say(f"see {', '.join([*lists, '*/output.txt'])} in {folder}")
-        else:
-            shutil.rmtree(folder, ignore_errors=True)
+    with _processes.deferred_signals():
+        folder = Path(tempfile.mkdtemp(prefix="seqsync-compare-"))
+        progress = ProgressLines()
+        progress.say(f"runs the command at least twice; its output goes to {folder}")
+        runner = Runner(
+            options.command,
+            options.steps,
+            options.timeout,
+            folder,
+            progress.say,
+            options.overwrite,
+            status=progress.status,
+        )
+        keeps_output = False
+        try:
+            result, runs, judged = _compare(runner, options.split)
+            keeps_output = result.kind is not VerdictKind.SAME
+            text = report.text(result, runs, judged, rest=_FULL_RESULT)
+            if (full := report.text(result, runs, judged)) != text:
+                (folder / _FULL_RESULT).write_text(full + "\n")
+        finally:
+            runner.summarize_files()
+            lists = [name for name in (FILE_LIST, _FULL_RESULT) if (folder / name).exists()]
+            if keeps_output or lists or runner.holds_files:
+                progress.say(f"see {', '.join([*lists, '*/output.txt'])} in {folder}")
+            else:
+                shutil.rmtree(folder, ignore_errors=True)
     print(f"\n{text}")
     if options.report:
         contents = report.as_json(result, runs, options.split, judged)

@@ -87,6 +87,7 @@ class Runner:
         self, name: str, split: str | None, has_dropout: bool = True, is_perturbed: bool = False
     ) -> CommandRun:
         """Runs the command with SEQSYNC_SPLIT set to `split`, or without seqsync's variables."""
+        _processes.exit_if_signaled()
         folder = self.folder / name.replace(" ", "-")
         folder.mkdir()
         request = ProbeRequest(str(folder), self.steps, os.getpid(), has_dropout, is_perturbed)
@@ -200,12 +201,11 @@ class Runner:
                 self._list(f"The {name} was ended with these files open", still_open)
             return Ending.REFUSED if guard.refusals else ending
         finally:
-            with _processes.uninterrupted():
-                # Ranks get no SIGTERM, on which trainers save a checkpoint.
-                ranks = [record.pid for record in records.read_all(folder).values()]
-                _processes.end_all(processes, [*ranks, *(x.thread for x in guard.refusals)])
-                guard.close()
-                self._restore(name, guard.copies)
+            # Ranks get no SIGTERM, on which trainers save a checkpoint.
+            ranks = [record.pid for record in records.read_all(folder).values()]
+            _processes.end_all(processes, [*ranks, *(x.thread for x in guard.refusals)])
+            guard.close()
+            self._restore(name, guard.copies)
 
     def _restore(self, name: str, copies: Copies) -> None:
         self.holds_files |= bool(copies.changed())
@@ -238,6 +238,7 @@ class Runner:
         shown = 0
         activity: object = None
         while not guard.refusals:
+            _processes.exit_if_signaled()
             self._note_partial_guard(guard)
             if not shown:
                 saves.note_logs(lambda: bool(records.read_all(folder)))

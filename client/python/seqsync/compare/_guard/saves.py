@@ -14,6 +14,8 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
+from seqsync.compare import _processes
+
 _POLL_SECONDS = 0.5
 _STALLED_SECONDS = 30  # without a written MiB; a log stays open, and a thread may poll, for ever
 _BUSY_SHARE = 0.2  # of a processor
@@ -39,6 +41,7 @@ class SaveWatch:
         """Returns the files that are still open when it gives up. `stopped` has process IDs."""
         last_write = started = time.monotonic()
         while True:
+            _processes.exit_if_signaled()
             written = self._written_mebibytes()
             cpu_seconds = {pid: _cpu_seconds(pid) for pid in stopped}
             time.sleep(_POLL_SECONDS)
