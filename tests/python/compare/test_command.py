@@ -293,6 +293,14 @@ def test_a_failing_command_shows_its_error_and_leaves_no_process(start, finish, 
     assert report_in(place)["verdict"] == "undecided"
 
 
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_a_run_that_refuses_the_folder_of_an_earlier_one_gets_advice(start, finish):
+    script = 'mkdir out && echo > out/log.txt && exec "$@"'
+    output = finish(start("sh", "-c", script, "sh", sys.executable, TRAINER), 2)
+    assert "turn saving off. out/log.txt" in output
+
+
 def test_it_spares_the_children_that_it_has_inherited(start, finish):
     with_tee = "bash", "-c", 'exec "$@" > >(tee log)', "bash"
     assert "UNDECIDED" in finish(start("true", under=with_tee), 2)

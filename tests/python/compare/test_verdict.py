@@ -5,6 +5,7 @@ import json
 import math
 import random
 import re
+from pathlib import Path
 
 import pytest
 import torch
@@ -361,6 +362,40 @@ def test_auto_has_the_batches_of_all_ranks_and_their_lowest_limit():
     reason = " ".join(report.text(judge(*runs), runs).split())
     assert "3 of the 6 batches of Net would run whole; the limit for one rank is 700" in reason
     assert "none of the 3 batches of Head would run whole; it has found no limit" in reason
+
+
+def traceback(call, message):
+    return f'Traceback (most recent call last):\n  File "train.py", line 9\n    {call}\n{message}\n'
+
+
+LAUNCHER = "E0101 torch/distributed/elastic/multiprocessing/api.py:882] failed\n" + traceback(
+    "load_entry_point()", "torch.distributed.elastic.multiprocessing.errors.ChildFailedError: "
+)
+LOG = Path("/job/out/log.txt")
+WEIGHTS = Path("/job/out/last.pt")
+FAILURES = {  # the output, the files that the run has read, and those that the verdict names
+    "other error": (traceback("step()", "RuntimeError: the weights differ"), [], []),
+    "after a log": ("last.pt exists\n" + traceback("step()", "KeyError: 0"), [], []),
+    "after a cache": (traceback("next(loader)", "IndexError: out of range"), [WEIGHTS], []),
+    "other load": (traceback("torch.load(base)", "EOFError"), [], []),
+    "crash": ("log.txt exists\nSegmentation fault\n", [], []),
+    "silent": ("", [WEIGHTS], []),
+    "killed": ("step 1\n" + LAUNCHER, [WEIGHTS], []),
+    "named": (traceback("check()", "ValueError: remove out/last.pt."), [], [WEIGHTS]),
+    "folder": (traceback("os.mkdir(out)", "FileExistsError: 'out'"), [], [LOG, WEIGHTS]),
+    "exit": ("out is not empty\n" + LAUNCHER, [], [LOG, WEIGHTS]),
+    "resumed": (traceback("net.load_state_dict(x)", "KeyError: 'bias'"), [WEIGHTS], [WEIGHTS]),
+}
+
+
+@pytest.mark.parametrize("case", FAILURES)
+def test_saving_is_blamed_only_for_an_error_about_earlier_files(case):
+    split = run(ending(Ending.FAILED))
+    split.output, split.read, blamed = FAILURES[case]
+    split.found = [LOG, WEIGHTS]
+    result = judge(run(), split)
+    assert "has failed" in result.reason and list(result.files) == blamed
+    assert ("turn saving off" in result.reason) == bool(blamed)
 
 
 def test_a_long_result_is_cut_for_the_screen():

@@ -117,17 +117,9 @@ def _run(
         name += " without dropout"
     run = runner.run(name, split, has_dropout, is_perturbed)
     if run.ending in (Ending.FAILED, Ending.TIMED_OUT):
-        print(_cause(run.output), file=sys.stderr, flush=True)
+        lines = run.output_to_error.splitlines()[-_SHOWN_LINES:]
+        print("\n".join(f"  | {line}" for line in lines), file=sys.stderr, flush=True)
     return run
-
-
-def _cause(output: str) -> str:
-    """Returns the lines up to the first exception, since a launcher ends with its own summary."""
-    start = output.find("Traceback (most recent call last)")
-    exception = re.compile(r"^(\[rank\d+\]: )?[\w.]+(Error|Exception)(: \S.*)?$", re.M)
-    if start >= 0 and (found := exception.search(output, start)):
-        output = output[: found.end()]
-    return "\n".join(f"  | {line}" for line in output.splitlines()[-_SHOWN_LINES:])
 
 
 class _Outcome(NamedTuple):

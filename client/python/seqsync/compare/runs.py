@@ -21,6 +21,7 @@ from seqsync.compare._guard.saves import SaveWatch, written_mebibytes
 from seqsync.compare.records import ProbeRequest, RankRecord, TensorsOfUpdate, Update
 
 FILE_LIST = "files.txt"  # in the folder of the runs
+TRACEBACK = "Traceback (most recent call last)"
 
 _POLL_SECONDS = 0.2
 _NOTICE_SECONDS = 60  # between two lines of progress
@@ -31,6 +32,7 @@ _LOG_BYTES_READ = 1 << 20  # from the end of the command's output
 _OUT_OF_MEMORY = re.compile(
     r"MemoryError|(CUDA|HIP)( error:)? out of memory|DefaultCPUAllocator: (can't|not enough)"
 )
+_EXCEPTION = re.compile(r"^(\[rank\d+\]: )?[\w.]+(Error|Exception)(: \S.*)?$", re.M)
 
 
 class Ending(enum.Enum):
@@ -65,6 +67,13 @@ class CommandRun:
     @property
     def is_complete(self) -> bool:
         return self.ending in (Ending.STOPPED, Ending.FINISHED)
+
+    @property
+    def output_to_error(self) -> str:
+        """The output up to the first exception, since a launcher ends with its own summary."""
+        start = self.output.find(TRACEBACK)
+        found = start >= 0 and _EXCEPTION.search(self.output, start)
+        return self.output[: found.end()] if found else self.output
 
 
 @dataclass

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import enum
 import math
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -20,7 +21,7 @@ from seqsync.compare import _tensors, measures
 from seqsync.compare._guard.changes import Action
 from seqsync.compare.measures import StepOfRun, difference
 from seqsync.compare.records import Projection
-from seqsync.compare.runs import CommandRun, Ending
+from seqsync.compare.runs import TRACEBACK, CommandRun, Ending
 
 # The relative difference of a gradient that counts as rounding.
 ROUNDING = {"float32": 1e-3, "tf32": 2e-2, "float16": 2e-2, "bfloat16": 1e-1}
@@ -35,6 +36,8 @@ _CHANGE_MAX = 0.5
 _TENSOR_MAX = 0.5
 _TENSOR_FACTOR = 1.5  # the limit of a single tensor, over that of all weights together
 _START_MAX = 1e-6  # of the initial weights
+_EXISTS = re.compile(r"(?<!not )exists|not empty", re.I)
+_LOADS = re.compile(r"(?<![a-z])(load(ing)?(?![a-z])|resum)", re.I)  # but not a data loader
 
 
 class VerdictKind(enum.IntEnum):
@@ -89,12 +92,12 @@ def _obstacle(run: CommandRun) -> RunVerdict | None:
         return _undecided(f"the {run.name} has made no step within --timeout")
     if run.ending is Ending.OUT_OF_MEMORY:
         return _undecided(f"the {run.name} has run out of memory in step {run.steps + 1}")
-    if not run.is_complete and run.found:
+    if not run.is_complete and (files := _files_behind_error(run)):
         reason = (
             f"the {run.name} has failed before the end of step {run.steps + 1}. If its error is "
             "about a file that an earlier run has written, turn saving off"
         )
-        return RunVerdict(VerdictKind.UNDECIDED, reason, files=tuple(run.found))
+        return RunVerdict(VerdictKind.UNDECIDED, reason, files=tuple(files))
     if not run.is_complete:
         return _undecided(f"the {run.name} has failed before the end of step {run.steps + 1}")
     if not run.steps and run.read:
@@ -116,6 +119,21 @@ def _obstacle(run: CommandRun) -> RunVerdict | None:
             "machine; run the command on one node"
         )
     return None
+
+
+def _files_behind_error(run: CommandRun) -> list[Path]:
+    """Returns the files of earlier runs over which a failed run seems to have tripped."""
+    before, _, error = run.output_to_error.partition(TRACEBACK)
+    if not error or "ChildFailedError" in error:  # The script has ended without a traceback.
+        lines = [x for x in before.splitlines() if x.strip() and "torch/distributed/" not in x]
+        error = "".join(lines[-1:])
+    message = error.rpartition("\n")[2]
+    words = {word.rstrip(".:") for word in re.split(r"""[\s/'"`(),]""", message)}
+    if named := [path for path in run.found if path.name in words]:
+        return named
+    if _EXISTS.search(error):  # A trainer may refuse an output folder that has files.
+        return run.found
+    return run.read if _LOADS.search(error) else []
 
 
 def _refused(run: CommandRun) -> RunVerdict:
