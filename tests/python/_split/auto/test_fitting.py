@@ -2,6 +2,7 @@
 
 import os
 import re
+import warnings
 from unittest import mock
 
 import pytest
@@ -70,8 +71,41 @@ def _alone():
     return lines, _run_job.node_size()
 
 
-def test_with_one_rank_it_does_nothing(launch):
-    assert launch(_alone, workers=1) == [([], 0)]
+def test_with_one_rank_it_only_says_so(launch):
+    (((line,), node_size),) = launch(_alone, workers=1)
+    assert "splits nothing in a single process" in line and node_size == 0
+
+
+def _without_a_group(value, in_worker):
+    for name in "RANK", "WORLD_SIZE":
+        del os.environ[name]
+    lines = set_variable(value)
+
+    def train(_batch=None):
+        optimizer = torch.optim.SGD(torch.nn.Linear(2, 2).parameters(), 0.1)
+        with warnings.catch_warnings():
+            warnings.simplefilter("error", seqsync.SeqsyncWarning)
+            optimizer.step()
+            optimizer.step()
+        return lines
+
+    if in_worker:
+        return next(iter(torch.utils.data.DataLoader([0], num_workers=1, collate_fn=train)))
+    # The fixture's ranks are children of pytest, whereas a user's script has no such parent.
+    with mock.patch("multiprocessing.parent_process", lambda: None):
+        return train()
+
+
+@pytest.mark.parametrize("value", ["auto", "auto:4", "2"])
+def test_a_single_process_is_told_how_to_start_ranks(ranks, value):
+    ((line,),) = ranks(_without_a_group, value, False, workers=1)
+    assert f"SEQSYNC_SPLIT={value} splits nothing in a single process" in line
+    assert "torchrun --nproc-per-node N" in line
+
+
+@pytest.mark.parametrize("value, in_worker", [("1", False), ("auto", True), ("2", True)])
+def test_a_loader_worker_and_a_value_of_1_get_no_line(ranks, value, in_worker):
+    assert ranks(_without_a_group, value, in_worker, workers=1) == [[]]
 
 
 def _with_value(value):

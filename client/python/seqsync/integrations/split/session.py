@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import multiprocessing
 import os
 import re
 import sys
@@ -22,6 +23,7 @@ _NO_MODEL = (
     "model itself, and not its forward method or its single layers. A model without such a stack, "
     "or an nn.Sequential, needs a wrapper such as DDP"
 )
+_ONE_RANK = "splits nothing in a single process; start N ranks with torchrun --nproc-per-node N"
 _FIGURE = re.compile(r"(?<=[ (])\d[\d.]*( [KMG]iB)?")
 
 _log = logging.getLogger("seqsync")
@@ -162,11 +164,15 @@ class SplitRun:
         if self._is_explained or self.is_off():
             return
         self._is_explained = True
-        if self.is_auto and self.size() == 1 and os.environ.get("WORLD_SIZE", "1") == "1":
-            return
         adapters = sys.modules.get("seqsync.torch._models.batch_loop.adapter")
-        if not (adapters and adapters.process.has_loop):
+        if adapters and adapters.process.has_loop:
+            return
+        dist = _distributed()
+        ranks = str(dist.get_world_size()) if dist else os.environ.get("WORLD_SIZE", "1")
+        if ranks != "1":
             warn(f"{VARIABLE}={self._value} has split nothing {when}: {_NO_MODEL}")
+        elif dist or not multiprocessing.parent_process():  # A child may be a rank's helper.
+            self.report(_ONE_RANK)  # A filter could turn a warning into an error.
 
     def report(self, text: str, level: int = logging.WARNING) -> None:
         if text in self._reported or not _is_rank_0():
