@@ -33,6 +33,7 @@ from seqsync.torch._transport.memory import StartedChecksum, start_checksum
 T = TypeVar("T")
 
 FOLDED = 1021  # elements that stand for a larger tensor; a prime, so that rows do not line up
+_EXPANDED_MAX = 1 << 20  # elements, up to which a tensor's summary does not depend on its strides
 _NUMBERS = bool, int, float, complex, torch.dtype
 # These read no values of their other operands, and may name this rank's device.
 CONVERSIONS = frozenset("to cuda type type_as view_as reshape_as expand_as".split())
@@ -91,6 +92,7 @@ class OperandLog:
     def __init__(self) -> None:
         self.entries: list[LoggedOperator] = []
         self.summaries: list[Tensor | StartedChecksum] = []  # the former for floats
+        self.skipped_axes: list[tuple[int, ...]] = []  # for each summary; see `_expanded_axes`
         self.weights: set[int] = set()  # the ids of the parameters among the operands
         self.has_16_bits = False
         self.has_choices = False  # an operator has turned floats into indices or flags
@@ -179,6 +181,8 @@ class OperandLog:
 
     def _add_operands(self, name: str, operands: Iterable[object], frame: FrameType) -> None:
         entry = LoggedOperator(name, frame.f_code.co_filename, frame.f_lineno, [], [])
+        if running.script_hook:
+            running.script_hook.before_entry(self.entries)
         self._describe(operands, entry)
         self.entries.append(entry)
 
@@ -220,7 +224,8 @@ class OperandLog:
         reference, writes, position = self._positions.get(id(x), (None, 0, 0))
         if reference is None or reference() is not x or writes != compat.write_count(x):
             position = len(self.summaries)
-            self.summaries.append(_summary(x))
+            self.skipped_axes.append(_expanded_axes(x))
+            self.summaries.append(_summary(x, self.skipped_axes[-1]))
             self.has_16_bits |= x.is_floating_point() and x.itemsize == 2
             self._positions[id(x)] = weakref.ref(x), compat.write_count(x), position
         entry.numbers.append(tuple(x.shape))
@@ -281,11 +286,19 @@ def paused(compute: Callable[[], T]) -> T:
         active.is_paused = was_paused
 
 
+def _expanded_axes(x: Tensor) -> tuple[int, ...]:
+    """Returns the axes that only repeat their first index, if `x` is too large to read whole."""
+    if x.numel() <= _EXPANDED_MAX:
+        return ()
+    return tuple(axis for axis, stride in enumerate(x.stride()) if not stride and x.size(axis) > 1)
+
+
 @compat.unrecorded
-def _summary(x: Tensor) -> Tensor | StartedChecksum:
+def _summary(x: Tensor, skipped_axes: tuple[int, ...]) -> Tensor | StartedChecksum:
     """Returns a few numbers that change with `x`. It reads `x` once, and waits for no GPU."""
-    unexpanded = tuple(slice(None) if stride else slice(1) for stride in x.stride())
-    x = x.detach()[unexpanded] if 0 in x.stride() else x.detach()
+    x = x.detach()
+    for axis in skipped_axes:
+        x = x.narrow(axis, 0, 1)
     if x.is_complex():
         x = torch.view_as_real(x.resolve_conj())
     if not x.is_floating_point() or x.itemsize == 1:

@@ -37,6 +37,7 @@ from seqsync.torch._sharded.lone_reads.shards import Name, Shard
 from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import Sharded, gathered_copy, is_split
 
+_HALF_DIGEST = 31  # bits, so that two checksums fit into one signed integer
 _ONE_RANK_CHANGES = (
     "a hook has changed a tensor of the model on some ranks only; register a hook that changes "
     "values on every rank"
@@ -129,7 +130,8 @@ class Reads(Handshakes):
 
     def intents_of_all(self, intent: Intent) -> set[Intent]:
         """Like `serve`, but returns why the ranks have come, and leaves the rest to the caller."""
-        intents = {message.intent for message in self._serve_all(intent)}
+        messages = self._serve_call() if intent == Intent.CALL else self._serve_all(intent)
+        intents = {message.intent for message in messages}
         if Intent.EXIT in intents:
             self.is_needed = False
         return intents
@@ -138,10 +140,16 @@ class Reads(Handshakes):
         if any(message.intent == Intent.EXIT for message in self._handshake(Intent.AWAY)):
             self.is_needed = False
 
-    def end_hook(self, changes: object) -> None:
-        """Serves the ranks whose hook still runs. All must have made the same `changes`."""
-        if not _is_unanimous(self._serve_all(Intent.CONTINUE, _checksum(changes))):
+    def end_hook(self, changes: object, operators: object) -> bool:
+        """Serves the ranks whose hook still runs. All must have made the same `changes`.
+
+        It returns whether all have also run the same `operators`.
+        """
+        digest = _checksum(changes) << _HALF_DIGEST | _checksum(operators) >> 1
+        messages = self._serve_all(Intent.CONTINUE, digest)
+        if len({(x.intent, x.digest >> _HALF_DIGEST) for x in messages}) > 1:
             raise Error(_ONE_RANK_CHANGES)
+        return _is_unanimous(messages)
 
     def detach_all(self) -> None:
         """Gathers what any rank still holds, for code that cannot communicate. Collective."""
@@ -177,6 +185,20 @@ class Reads(Handshakes):
                 root.call.operator = f"{OUTPUT} of split()"
                 views.make_whole(root)
         self.before_collective()  # frees the shards
+
+    def _serve_call(self) -> list[Message]:
+        """Works as `_serve_all`, but never matches two calls that have an average between them.
+
+        On GPUs, a script does not wait for the average. It may thus reach its next step while
+        another rank still makes an extra call, and a turn would then wait for that average.
+        """
+        while True:
+            messages = self._serve_all(Intent.CALL, self.has_averaged)
+            if len({x.digest for x in messages if x.intent == Intent.CALL}) == 1:
+                self.has_averaged &= not _is_unanimous(messages)
+                return messages
+            if not self.has_averaged:
+                return [x._replace(intent=Intent.AWAY) if x.digest else x for x in messages]
 
     def _serve_all(self, intent: Intent, digest: int = 0) -> list[Message]:
         """Returns the messages of the first handshake in which no rank uses a tensor."""

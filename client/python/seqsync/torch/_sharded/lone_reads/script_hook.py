@@ -10,7 +10,7 @@ until it ends (see `reads.py`). If they differ, the hook gets a whole copy of th
 from __future__ import annotations
 
 import contextlib
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -35,6 +35,8 @@ class ScriptHook:
         self._versions = list(map(version_of, tensors))
         self.copies: dict[ViewFamily, Copy] = {}
         self.is_common = True  # all ranks have made the same operators in it
+        self._log: list[Any] = []  # the entries of operand_log.py, once the hook has added one
+        self._first_entry = 0
         self._exit = contextlib.ExitStack()
         reads.share(tensors)
         self._outer = running.script_hook  # a forward hook may start a backward pass
@@ -46,6 +48,12 @@ class ScriptHook:
     def add_copy(self, family: ViewFamily, whole: Tensor) -> None:
         self.copies[family] = Copy(whole, compat.version(whole))
         self._diverge()
+
+    def before_entry(self, log: list[Any]) -> None:
+        """Notes where the operators of this hook begin in the `log`."""
+        if self._log is not log:
+            self._log = log
+            self._first_entry = len(log)
 
     def _diverge(self) -> None:
         """Notes that the ranks make different operators from here on."""
@@ -69,10 +77,16 @@ class ScriptHook:
         }
         is_replaced = list(map(id, results)) != list(map(id, self._tensors))
         is_written = list(map(version_of, self._tensors)) != self._versions
+        changes = is_replaced, is_written, len(written)
+        is_common = self.is_common
+        operators = [(x.name, x.line) for x in self._log[self._first_entry :]]
         try:
-            self._call.reads.end_hook((is_replaced, is_written, len(written)))
+            is_common &= self._call.reads.end_hook(changes, (is_common, operators))
         finally:
             self.close()
+        # A hook that only reads may do so on some ranks, as for a log. No check must compare that.
+        if not (is_common or any(changes)):
+            del self._log[self._first_entry :]
         for family, whole in written.items():
             with torch.set_grad_enabled(torch.is_grad_enabled() and whole.requires_grad):
                 family.root.copy_(whole)

@@ -80,6 +80,16 @@ class _Entry(NamedTuple):
     floats: list[np.ndarray]  # a summary of each other tensor
     is_result: bool
     nodes: Sequence[LoggedNode]  # of a compiled function
+    skipped_axes: list[tuple[int, ...]]  # of each tensor, which is large and expanded along them
+
+    def beside(self, other: _Entry) -> _Entry:
+        """Returns this entry without its tensors, if their summaries are of other parts.
+
+        An owner may compute with its expanded tensor, and the other ranks with a dense copy.
+        """
+        if self.skipped_axes == other.skipped_axes:
+            return self
+        return self._replace(checksums=[], floats=[])
 
     def is_near(self, other: _Entry, limit: float, least_norm: float = 0) -> bool:
         """Returns whether both have the same text, and their floats differ by at most `limit`."""
@@ -165,6 +175,7 @@ class Operands:
                 return str((mine or theirs).place)
             if node := _faulty_node(mine.nodes, theirs.nodes):
                 return f"{node.name} at {node.line}" if node.line else str(mine.place)
+            mine, theirs = mine.beside(theirs), theirs.beside(mine)
             has_same_indices = mine.checksums == theirs.checksums
             if has_same_indices and mine.is_near(theirs, 0):
                 continue
@@ -211,7 +222,7 @@ class Operands:
         )
         if len(mine) != len(theirs):
             return False
-        pairs = list(zip(mine, theirs, strict=True))
+        pairs = [(x.beside(y), y.beside(x)) for x, y in zip(mine, theirs, strict=True)]
         if any(_faulty_node(x.nodes, y.nodes) for x, y in pairs):
             return False
         return all(x.checksums == y.checksums and x.is_near(y, limit) for x, y in pairs)
@@ -255,6 +266,7 @@ class Operands:
             floats=[x for x in values if not isinstance(x, int)],
             is_result=logged.is_result,
             nodes=logged.graph.nodes,
+            skipped_axes=[self._log.skipped_axes[i] for i in logged.tensors],
         )
 
 
