@@ -22,7 +22,7 @@ from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.averaging.backward import BackwardPasses
 from seqsync.torch._core.consistency import replicas, weights
 from seqsync.torch._core.consistency.overwrites import Overwrites
-from seqsync.torch._core.consistency.parameters import Parameters
+from seqsync.torch._core.consistency.parameters import CHECK_INTERVAL, Parameters
 from seqsync.torch._core.gpu.allocator import LargestShard
 from seqsync.torch._core.gpu.cudnn_plans import KernelChoices, PlanHistory
 from seqsync.torch._core.jobs import GroupPosition, Jobs
@@ -48,6 +48,7 @@ class TurnOptions(NamedTuple):
     unused: Set[int] = frozenset()  # the ids of the weights that it cannot reach
     are_weights_compared: bool = False  # by an earlier turn of the call, and unchanged since
     turns: int = 1  # the steps that have the same weights, of which the first compares for all
+    must_compare_weights: bool = False  # whatever its step
     must_measure: bool = False  # its activations, whatever its step
     only_measures: bool = False  # The script gets no result of it.
     # The position and the write count of each tensor that the owner has sent, by its id
@@ -209,9 +210,11 @@ class Runtime:
                 replicas.equalize(self.everyone, new.values())
             self.weights.remember(named)
             # Calls with a KV cache begin no step, and must not all read every weight.
-            if is_shared and self._compared_step != self.step_count:
+            is_forced = self.turn.must_compare_weights
+            if is_shared and (is_forced or self._compared_step != self.step_count):
                 used = {name: x for name, x in named.items() if id(x) not in unused}
-                self.parameters.compare(self.step_count, used, self.group, self.turn.turns)
+                steps = CHECK_INTERVAL if is_forced else self.turn.turns
+                self.parameters.compare(self.step_count, used, self.group, steps)
                 self._compared_step = self.step_count
         except Error as error:
             # The other groups would otherwise wait for this one's gradients.

@@ -80,6 +80,7 @@ class Handshakes(abc.ABC):
         self.runtime = runtime
         self.is_needed = False  # whether some rank may hold a sharded tensor; equal on all ranks
         self.expects_absence = False  # of some rank at the next call, so all should notice it soon
+        self.has_averaged = False  # DDP has, since all ranks last met for a training call
         self.in_hook = False  # of the script, which may wait for other ranks in its own way
         self._key = 0  # in the store. It is random, since a restarted run may find the old store.
         self._count = 0
@@ -122,6 +123,9 @@ class Handshakes(abc.ABC):
         if not self.runtime.min_ranks:
             self._session.before_finish = weakref.WeakMethod(self._before_exit)
 
+    def note_average(self) -> None:
+        self.has_averaged = True
+
     def _before_exit(self) -> None:
         self.before_collective(Intent.EXIT)
 
@@ -144,7 +148,7 @@ class Handshakes(abc.ABC):
         self._key = keys[0]
         self._count = max(counts) + 1  # they may differ after an error
         self._latest_time = time.monotonic()
-        if len(set(intents)) == 1:
+        if len(set(intents)) == 1 and (message.intent != Intent.CALL or len(set(digests)) == 1):
             self._begun_before = self._collectives_begun()
         if len(rows) > 1 and not is_elastic:  # an elastic job has nothing else to wait in
             _background.add(self)
@@ -179,24 +183,30 @@ class Handshakes(abc.ABC):
         if idle < ABSENCE_SECONDS and not any(self._progress().values()):
             return
         # All ranks share one store, so it is asked less often if no read is likely.
-        interval = min(idle / 10, 1.0) if self.is_needed or self.expects_absence else 5.0
+        is_likely = self.is_needed or self.expects_absence or self.has_averaged
+        interval = min(idle / 10, 1.0) if is_likely else 5.0
         if now - max(self._polled_time, self._latest_time) >= interval:
             self._polled_time = now
             self._answer()
 
     def _post(self, waiting: _Waiting, seconds: float) -> None:
         """Tells the other ranks, through the store, where this one has waited for `seconds`."""
-        is_urgent = self.expects_absence and waiting.intent == Intent.CALL
-        if seconds < _POST_AFTER_SECONDS.get(waiting.intent, float("inf")) and not is_urgent:
+        is_call = waiting.intent == Intent.CALL
+        is_late = seconds >= _POST_AFTER_SECONDS.get(waiting.intent, float("inf"))
+        is_late |= is_call and self.expects_absence
+        # A rank that has begun the average of this rank's gradients cannot come to this call.
+        precedes_average = is_call and not self.has_averaged and seconds >= _POLL_SECONDS
+        if not (is_late or precedes_average):
             return
         if time.monotonic() - self._polled_time < min(seconds / 10, 1.0):
             return
         self._polled_time = time.monotonic()
         post = {
             "handshake": waiting.handshake,
-            "progress": self._progress(),
+            "progress": self._progress() if is_late else {},
+            "precedes_average": precedes_average,
             # A rank may take any time to reach a call, as when it loads data.
-            "is_overdue": seconds > ABSENCE_SECONDS and waiting.intent != Intent.CALL,
+            "is_overdue": seconds > ABSENCE_SECONDS and not is_call,
         }
         self._session.ledger.post(f"handshake/{self._key}", json.dumps(post))
 
@@ -208,6 +218,7 @@ class Handshakes(abc.ABC):
         post = json.loads(text)
         progress = self._progress()
         is_ahead = any(progress.get(name, 0) > count for name, count in post["progress"].items())
+        is_ahead |= self.has_averaged and post["precedes_average"]
         lock = self._session.lock
         if (is_ahead or post["is_overdue"]) and lock.acquire(blocking=False):
             try:

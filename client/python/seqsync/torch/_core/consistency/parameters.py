@@ -13,7 +13,7 @@ from seqsync.torch._core.jobs import Jobs
 from seqsync.torch._core.settings import Settings
 from seqsync.torch._transport.group import Group
 
-_CHECK_INTERVAL = 3  # steps between two comparisons of the ranks
+CHECK_INTERVAL = 3  # steps between two comparisons of the ranks
 
 
 class Parameters:
@@ -57,7 +57,7 @@ class Parameters:
         self, number: int, parameters: Mapping[str, Tensor], group: Group, steps: int = 1
     ) -> None:
         """Compares the ranks' parameters, if that is due in `steps` from `number`. Collective."""
-        if all((number + step) % _CHECK_INTERVAL for step in range(steps)):
+        if all((number + step) % CHECK_INTERVAL for step in range(steps)):
             return
         is_own_group = group is self._jobs.group
         drift = self._drift_in_group if is_own_group else self._drift_between_groups

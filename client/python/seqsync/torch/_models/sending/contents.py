@@ -58,6 +58,13 @@ class AllNamesBut(Names):
         return {name: x for name, x in super().read().items() if name not in self._hidden}
 
 
+class NamesAmong(Names):
+    """Works as `Names`, and is faster if there are far more names than attributes."""
+
+    def read(self) -> dict[str, Any]:
+        return {name: x for name, x in self.table().copy().items() if name in (self.names or ())}
+
+
 _TABLES = dict, Names
 _DROPPED_MAX = 16  # if more items leave a window, its edit replaces all
 

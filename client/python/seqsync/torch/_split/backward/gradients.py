@@ -118,6 +118,19 @@ def at_leaves(change: Callable[[Tensor, Tensor], Tensor | None]) -> Iterator[Non
         yield
 
 
+@contextlib.contextmanager
+def with_flags(flags: Iterable[tuple[Tensor, bool]]) -> Iterator[None]:
+    """Gives each weight the `requires_grad` that is paired with it, inside the block."""
+    changed = [(p, flag) for p, flag in flags if p.requires_grad != flag]
+    for p, flag in changed:
+        p.requires_grad_(flag)
+    try:
+        yield
+    finally:
+        for p, flag in changed:
+            p.requires_grad_(not flag)
+
+
 class Between(enum.IntEnum):
     """Says what a script does with `.grad` between a call and `backward()`."""
 

@@ -29,7 +29,13 @@ from seqsync.torch._split import phases
 from seqsync.torch._split.backward import ddp_group, zero_partition
 from seqsync.torch._split.backward.buckets import IdleBuckets
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
-from seqsync.torch._split.backward.gradients import Outputs, leaves_of, nodes_of, stamps_of
+from seqsync.torch._split.backward.gradients import (
+    Outputs,
+    leaves_of,
+    nodes_of,
+    stamps_of,
+    with_flags,
+)
 from seqsync.torch._split.waiting import holding
 
 # These are linear in the gradients, up to rounding. So they do not mind how the turns have spread
@@ -57,7 +63,9 @@ class Reducer:
     communicates = False  # in every backward pass, between all ranks
     must_be_called = False  # a call that goes around the wrapper is not a usual training call
     is_due = False  # a call outside `no_sync` has not been averaged yet
+    has_own_gradients = False  # the latest training call was under `no_sync`
     averages = 0  # that seqsync has begun in DDP's place
+    on_average: Callable[[], None] | None = None  # precedes each of those
     has_joined_ranks = False  # under DDP's `Join`, some have run out of batches
     splits_layers = True  # they may take turns inside a call that cannot
     kept_share = 1.0  # of the gradients of a turn, which stays on this rank during the next
@@ -123,6 +131,10 @@ class Reducer:
     def note_gradient(self, weight: Tensor) -> None:
         """Notes that the backward pass of a turn has reached `weight`."""
 
+    def is_bypassed(self) -> bool:
+        """Returns whether the running call goes around a wrapper that must see it to average."""
+        return False
+
     def before_return(self) -> None:
         """Notes the wrapper's state just before a call in turns returns to the script."""
 
@@ -169,6 +181,8 @@ class DdpReducer(Reducer):
         self._is_arming = False
         self._stamps: list[tuple[int, int]] = []
         self._order: dict[int, int] = {}  # in which the weights get their gradients, by id
+        self._reached: set[int] = set()  # the ids of those that have got one since the average
+        self._trained: list[Tensor] = []  # at the latest call. The script may freeze some after it.
         self._buckets = IdleBuckets()
         self._lists_buckets = False
         self._has_marked = False
@@ -218,8 +232,12 @@ class DdpReducer(Reducer):
         self._buckets.empty()
 
     def note_gradient(self, weight: Tensor) -> None:
-        if isinstance(weight, nn.Parameter):
+        if isinstance(weight, nn.Parameter) and weight.requires_grad:
             self._order.setdefault(id(weight), len(self._order))
+            self._reached.add(id(weight))
+
+    def is_bypassed(self) -> bool:
+        return phases.of_thread(phases.Phase.IN_DDP) is None
 
     def why_never(self) -> str | None:
         option = compat.experimental_option_of_ddp(self._ddp())
@@ -237,6 +255,8 @@ class DdpReducer(Reducer):
         """Keeps a call of DDP from arming its reducer, and notes whether an average is due."""
         ddp: Any = self._ddp()
         self.empty_buckets()  # after a backward pass that has failed
+        if not self.is_due:
+            self._trained = self.weights()
         # A static graph would count the passes of all turns in the first step, and then expect as
         # many gradients while it averages. The dynamic one has the same results.
         if ddp.static_graph:
@@ -254,6 +274,7 @@ class DdpReducer(Reducer):
                 output = original(output)
             ddp.require_forward_param_sync = syncs
             self.is_due |= syncs
+            self.has_own_gradients = not self.is_due
             return output
 
         def count_ranks(original: Callable[[object], Any], joinable: object) -> object:
@@ -315,11 +336,13 @@ class DdpReducer(Reducer):
         have_changed = list(map(operator.ne, stamps_of(weights), self._stamps))
         if not any(have_changed):
             return
+        weights += [p for p in self._trained if not p.requires_grad]  # DDP waits for these too
         if ddp.find_unused_parameters:
-            weights = [p for p in weights if p.grad is not None]
+            # DDP counts a weight as used here even if its gradient has gone to a turn's owner.
+            weights = [p for p in weights if p.grad is not None or id(p) in self._reached]
         # DDP forms its buckets in the order of the gradients, and a hook sees whole buckets.
         weights.sort(key=lambda p: -self._order.get(id(p), 0))
-        with torch.enable_grad():
+        with torch.enable_grad(), with_flags((p, True) for p in weights):
             outputs = Outputs(weights)
             self._average(outputs.loss([p.new_zeros(()).expand(p.shape) for p in weights]))
         # DDP would wait for the other weights, which a second backward pass may reach.
@@ -336,8 +359,10 @@ class DdpReducer(Reducer):
     def armed(self, loss: Tensor) -> Iterator[Tensor]:
         """Yields `loss` as a tensor whose backward pass averages the gradients."""
         ddp: Any = self._ddp()
-        self.is_due = False
+        self.is_due = self.has_own_gradients = False
         self.averages += 1
+        if self.on_average:
+            self.on_average()
         with (
             patched(ddp, "require_backward_grad_sync", True),
             patched(ddp, "require_forward_param_sync", False),  # the script's calls decide that
@@ -346,6 +371,7 @@ class DdpReducer(Reducer):
                 loss = compat.arm_ddp(ddp, loss)
             with self._buckets.emptying():
                 yield loss
+        self._reached.clear()
 
     def weights(self) -> list[Tensor]:
         ddp = self._ddp()

@@ -32,6 +32,7 @@ from seqsync.torch._split.model.meetings import Meeting
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.reporting.training import training
+from seqsync.torch._split.short.ahead import ExpectedCall
 from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.short.tokens import Shape
 from seqsync.torch._split.state import frozen
@@ -76,7 +77,6 @@ def begin(
         signals.await_average(model.reducer.will_average())
         plan = skipping.plan_without_meeting(model, module, inputs)
         return Whole(Why(Reason.AGREED_EARLIER), plan)
-    model.short_calls.ahead.agree_on([])
     state.move_to(Phase.AGREEING)
     if state.offer:
         _begin_offered_call(model)
@@ -154,27 +154,25 @@ def _agree(
     """Tells the other ranks of this call, and plans the turns of all."""
     arguments = _packed_arguments(model, module, inputs)
     shape = Shape.of(inputs, len(arguments.data))
-    generates = bool(step and step.generates)
-    own = facts.Assessment(Fit(Reason.REQUIRED))
-    if not (generates or state.was_too_large):
-        model.short_calls.input_sizes = shape.sizes
-        own = facts.assess(model, module, inputs, shape, bool(step))
+    own = _assess(state, model, module, inputs, shape, step)
     size = _size_of_call(module, inputs, arguments)
     cost = facts.cost_for_balance(model, module, own, shape, size)
-    may_skip = own.fit.is_whole and _is_trainers_call(state, model, module, step)
-    later = skipping.later_calls(model, module, inputs, cost) if may_skip else []
-    summary = _summary(state, model, module, arguments, own.fit)._replace(
-        size=size, later_calls=len(later), peaks=own.peaks, cost=cost
-    )
+    summary = _summary(state, model, module, arguments, own.fit)
+    summary = summary._replace(size=size, peaks=own.peaks, cost=cost)
+    later: list[ExpectedCall] = []
+    if is_trainers := _is_trainers_call(state, model, module, step):
+        summary, later = skipping.looking_ahead(model, module, inputs, shape, summary)
 
-    summaries = list(map(Summary.of, model.meetings.meet(Meeting.CALL, 0, *summary.numbers())))
-    signals.postpone()  # all ranks of the meeting are here at the same time
+    summaries = _exchange(model, module, summary)
+    if isinstance(summaries, Whole):
+        return summaries
     skipped = later[: agreement.meetings_to_skip(summaries)]
     if not state.offer:
         _note_meeting(model, summaries, skips_meetings=bool(skipped))
     if not _are_worth_turns(model, summaries):
         return Whole(Why(Reason.NO_LONG_INPUT))
-    model.short_calls.ahead.agree_on(skipped)
+    if is_trainers and agreement.are_at_one_batch(summaries):
+        model.short_calls.ahead.agree_on(skipped)
     retry, model.failures.retry = model.failures.retry, None
     plan = retry.plan if retry else _plan(model, module, summaries)
     for smaller in model.smaller_groups.values():
@@ -198,10 +196,41 @@ def _agree(
         size=len(plan.sizes),
     )
     saved = request.Request(runtime, module, method, inputs, arguments, options)
-    _check_weights(model, saved, any(x.has_skipped_weights for x in summaries))
+    _check_weights(model, saved)
+    _check_averaged(model, saved, summaries)
     if not retry:  # The other groups have made this check with the first attempt, and have gone on.
         _check_threads(model, saved, is_second_attempt=any(x.has_result for x in summaries))
     return _in_turns(state, model, saved, plan, summaries, retry)
+
+
+def _assess(
+    state: CallState,
+    model: WatchedModel,
+    module: nn.Module,
+    inputs: Inputs,
+    shape: Shape,
+    step: TrainerStep | None,
+) -> facts.Assessment:
+    if state.was_too_large or (step and step.generates):
+        return facts.Assessment(Fit(Reason.REQUIRED))
+    model.short_calls.input_sizes = shape.sizes
+    return facts.assess(model, module, inputs, shape, bool(step))
+
+
+def _exchange(model: WatchedModel, module: nn.Module, own: Summary) -> list[Summary] | Whole:
+    """Returns the summaries of all ranks, unless this rank's call has no partner. Collective."""
+    while True:  # Each round has its deadline, and takes one call of another rank.
+        summaries = list(map(Summary.of, model.meetings.meet(Meeting.CALL, 0, *own.numbers())))
+        signals.postpone()  # all ranks of the meeting are here at the same time
+        behind = agreement.ranks_behind(summaries)
+        if not behind:
+            return summaries
+        signals.await_average(own.will_average)  # where the ranks next meet for certain
+        if model.runtime.group.rank in behind:
+            plan = skipping.plan_alone(model, module, own.defers_logits)
+            return Whole(Why(Reason.EXTRA_CALL), plan)
+        if not _have_all_come(model):
+            return Whole(Why(Reason.ALONE, model.line))
 
 
 def _note_meeting(model: WatchedModel, summaries: Sequence[Summary], skips_meetings: bool) -> None:
@@ -226,6 +255,7 @@ def _summary(
         expects_wait=expects_wait,
         needs_own_gradients=needs_own_gradients,
         has_skipped_weights=may_skip and model.reducer.skips_weights(),
+        bypasses_ddp=may_skip and not state.offer and model.reducer.is_bypassed(),
         has_mixed_gradients=model.weights.local_gradients.are_mixed,
         fits_whole=fit.is_whole,
         is_tight=fit.reason is Reason.TIGHT,
@@ -236,7 +266,6 @@ def _summary(
         has_result=state.has_result,
         was_too_large=state.was_too_large,
         will_average=model.reducer.will_average(),
-        later_batches=model.short_calls.ahead.later_batches,
         wait_ns=training.step_wait_ns,
     )
 
@@ -255,10 +284,12 @@ def _options(
         limits = model.short_calls.limits(module, torch.is_grad_enabled())
         kind = facts.kind_of_call(model, module)
         learning = request.Learning(limits, kind, facts.position_of_call(model))
+    trains_copies = torch.is_grad_enabled() and not model.gathers
     return request.CallOptions(
         offer=state.offer,
         needs_padding=not (step and step.reads_only_loss),
         runs_whole=runs_whole,
+        own_writes=model.weights.own_writes if trains_copies else None,
         learning=learning,
         changing=model.changing.get(module),
         cache=model.large_caches[module, size],
@@ -292,8 +323,8 @@ def _needs_of_backward(
     return True, needs_own or not is_averaged
 
 
-def _check_weights(model: WatchedModel, saved: request.Request, are_some_skipped: bool) -> None:
-    """Raises unless turns can use the weights of the call. Collective."""
+def _check_weights(model: WatchedModel, saved: request.Request) -> None:
+    """Raises unless turns can use the weights of the call."""
     vae_call = rule.thread.vae_call
     if vae_call and vae_call.is_grad_enabled and (saved.differentiable or saved.weights.trainable):
         raise UnsupportedError(rule.TRAINS_BESIDE_VAE)
@@ -304,12 +335,22 @@ def _check_weights(model: WatchedModel, saved: request.Request, are_some_skipped
             if not other.weights.ids().isdisjoint(used if other.gathers else trained):
                 reason = f"it shares weights with the wrapped {type(other.module).__name__}"
                 raise UnsupportedError(reason)
+
+
+def _check_averaged(
+    model: WatchedModel, saved: request.Request, summaries: Sequence[Summary]
+) -> None:
+    """Raises if the ranks' weights have diverged, since no wrapper averages them. Collective."""
     if saved.has_gradients and not (model.reducer.must_be_called or model.communicates):
         if frozen.differ(model.runtime, saved.weights.trainable, exactly=model.is_found):
             raise ObstacleError(Reason.NEVER_AVERAGED)
     # As long as the weights are equal, the script may be averaging those gradients itself.
-    if are_some_skipped and frozen.differ(model.runtime, saved.weights.trainable, exactly=True):
-        raise ObstacleError(Reason.NO_LONGER_AVERAGED)
+    if any(x.has_skipped_weights for x in summaries):
+        if frozen.differ(model.runtime, saved.weights.trainable, exactly=True):
+            raise ObstacleError(Reason.NO_LONGER_AVERAGED)
+    if any(x.bypasses_ddp for x in summaries):
+        if frozen.differ(model.runtime, saved.weights.trainable, exactly=False):
+            raise ObstacleError(Reason.BYPASSES_DDP)
 
 
 def _check_threads(model: WatchedModel, saved: request.Request, is_second_attempt: bool) -> None:

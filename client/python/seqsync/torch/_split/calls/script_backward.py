@@ -38,6 +38,7 @@ def install() -> None:
     note.install()
     _patches.script_backward.wrap(compat.uncompiled(_run_uncompiled, recursive=False))
     _patches.before_optimizer_step(_before_step, after_closure=True)
+    _patches.after_optimizer_step(compat.uncompiled(_after_step))
     _patches.ddp_arming.wrap(_arm)
 
 
@@ -312,6 +313,12 @@ def _before_step(optimizer: Any) -> None:
         model.weights.local_gradients.before_step(
             id(p) for group in groups for p in group["params"]
         )
+
+
+def _after_step(optimizer: Any) -> None:
+    weights = [p for group in getattr(optimizer, "param_groups", ()) for p in group["params"]]
+    for model in watched.models():
+        model.weights.own_writes.after_step(weights, not model.reducer.has_own_gradients)
 
 
 def _with_found(

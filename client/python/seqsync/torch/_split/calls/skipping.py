@@ -13,11 +13,27 @@ from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.cost import Cost
 from seqsync.torch._split.calls import facts
 from seqsync.torch._split.decision import agreement
+from seqsync.torch._split.decision.agreement import Summary
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.short.ahead import ExpectedCall
 from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.short.tokens import Shape
 from seqsync.torch._split.turns import request
+
+
+def looking_ahead(
+    model: WatchedModel, module: nn.Module, inputs: Inputs, shape: Shape, own: Summary
+) -> tuple[Summary, list[ExpectedCall]]:
+    """Completes the summary of a trainer's call, and returns it with the `later_calls`."""
+    later = later_calls(model, module, inputs, own.cost) if own.fits_whole else []
+    # A second call in one batch has no measurement until all ranks have made one together.
+    is_short = model.short_calls.limits(module, True).over_share(shape, 0, False).usual <= 1
+    summary = own._replace(
+        later_batches=model.short_calls.ahead.later_batches,
+        may_run_alone=own.fits_whole or is_short,
+        later_calls=len(later),
+    )
+    return summary, later
 
 
 def later_calls(
@@ -64,6 +80,11 @@ def plan_without_meeting(model: WatchedModel, module: nn.Module, inputs: Inputs)
                 "the trainer's batch; from the next optimizer step on, such calls are split"
             )
     model.short_calls.input_sizes = shape.sizes
+    return plan_alone(model, module, defers_logits)
+
+
+def plan_alone(model: WatchedModel, module: nn.Module, defers_logits: bool) -> TurnPlan:
+    """Returns the plan of a training call that runs whole, whatever the other ranks do."""
     heads = model.short_calls.limits(module, True).heads_in(module) if defers_logits else ()
     size = model.runtime.group.size
     return TurnPlan((), range(size), heads, [(0, 0)] * size)

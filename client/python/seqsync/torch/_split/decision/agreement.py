@@ -39,6 +39,7 @@ class Summary(NamedTuple):
     expects_wait: bool = False
     needs_own_gradients: bool = False
     has_skipped_weights: bool = False  # whose gradients DDP does not average
+    bypasses_ddp: bool = False
     has_mixed_gradients: bool = False
     fits_whole: bool = False  # This and the next five are from its `Fit`.
     is_tight: bool = False
@@ -50,6 +51,7 @@ class Summary(NamedTuple):
     was_too_large: bool = False  # it has run whole, and out of memory
     will_average: bool = False  # in its backward pass, since it is outside `no_sync`
     later_batches: int = 0  # of its optimizer step, if a trainer has loaded them
+    may_run_alone: bool = False  # It fits or is short, so it needs no partner.
     later_calls: int = 0  # that need no meeting. See Note [Looking ahead] in short/ahead.py.
     wait_ns: int = 0  # in the meetings of its last step. It serves only the log.
     peaks: Peaks = Peaks()
@@ -158,15 +160,29 @@ def second_question(
     return None
 
 
+def are_at_one_batch(summaries: Sequence[Summary]) -> bool:
+    """Returns whether the calls belong to the same micro-batch, counted from the step's end."""
+    return len({x.later_batches for x in summaries}) == 1
+
+
+def ranks_behind(summaries: Sequence[Summary]) -> list[int]:
+    """Returns the ranks that run their call whole, while the others wait for their next one.
+
+    They make an extra call, or have an extra micro-batch. If it took the place of a common call,
+    the last call of their step would find no partner, however long it is.
+    """
+    most = max(x.later_batches for x in summaries)
+    behind = [rank for rank, x in enumerate(summaries) if x.later_batches == most]
+    if are_at_one_batch(summaries) or any(x.obstacle for x in summaries):
+        return []
+    return behind if all(summaries[rank].may_run_alone for rank in behind) else []
+
+
 def meetings_to_skip(summaries: Sequence[Summary]) -> int:
     """Returns how many of the next batches run whole on all ranks, without a meeting."""
     if not all(x.fits_whole for x in summaries):  # Its turn may change the predictions.
         return 0
-    count = min(x.later_calls for x in summaries)
-    batches = {x.later_batches for x in summaries}
-    if len(batches) > 1:  # The others must learn in a meeting that a rank has its last batch.
-        return max(min(count, min(batches) - 1), 0)
-    return count
+    return min(x.later_calls for x in summaries) if are_at_one_batch(summaries) else 0
 
 
 def question_of_step(cost: Cost, later: Sequence[Cost], batches: int, group_size: int) -> Question:

@@ -113,6 +113,11 @@ class Reason(enum.Enum):
         "copied between ranks",
         True,
     )
+    EXTRA_CALL = _Entry(
+        WHOLE,
+        "it needs no turn, and other ranks are at a later micro-batch of Trainer",
+        remedy=_SPLIT_MORE,
+    )
     FITS_AS_PLAIN = _Entry(
         WHOLE, "all batches were predicted to fit if none takes a turn", remedy=_SPLIT_MORE
     )
@@ -157,6 +162,13 @@ class Reason(enum.Enum):
         "that",
         True,
         meaning="DDP skips weights that were moved, cast or unfrozen",
+    )
+    BYPASSES_DDP = _Entry(
+        WHOLE,
+        "it bypasses DDP, which then averages no gradients, also without seqsync. The ranks' "
+        "weights now diverge. Call the DDP wrapper in the place of its .module",
+        True,
+        meaning="it bypasses DDP, and the ranks' weights have diverged",
     )
     TURN_FAILED = _Entry(
         WHOLE, "its turn has failed: {}", True, meaning="it was offered, and its turn has failed"

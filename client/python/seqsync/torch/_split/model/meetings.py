@@ -59,11 +59,11 @@ class Meetings:
     ) -> offers.OfferResult:
         """Offers a call of `module` to the ranks that would meet for it. See `offers.offer`."""
         self.offered.add(module)
-        job = (
-            self._model.runtime.jobs.name
-            if self._model.adapter
-            else type(self._model.module).__name__
-        )
+        job = type(self._model.module).__name__
+        if (
+            adapter := self._model.adapter
+        ):  # As for training calls, no average may lie between them.
+            job = f"{self._model.runtime.jobs.name} {adapter.reads.has_averaged}"
         kind = f"{job} {self._model.name_of(module)} {module.training} {torch.is_grad_enabled()}"
         needs_all_groups = self._model.adapter is None or self._model.communicates
         size = torch.distributed.get_world_size() if needs_all_groups else self._model.run.size()

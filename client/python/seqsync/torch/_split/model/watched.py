@@ -149,6 +149,7 @@ class WatchedModel(WrappedModel):
         if self.adapter is None:
             self._start()
         assert self.adapter
+        self.reducer.on_average = self.adapter.reads.note_average
         self.script_thread = threading.get_ident()
         if self.failures.retry and not self.failures.retry.is_due():
             self.failures.retry = None

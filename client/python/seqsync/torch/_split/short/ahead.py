@@ -11,7 +11,8 @@ With `m` for a meeting, `T` for a turn, and `.` for neither:
     long third  m.Tm.
 
 No rank decides alone to leave out a meeting, so all still meet at the same call. A rank cannot ask
-for a turn in between, since the others may have gone on to a collective.
+for a turn in between, since the others may have gone on to a collective. Ranks may make extra calls
+in different batches, so only a meeting at which all are at the same batch changes the agreement.
 """
 
 from __future__ import annotations

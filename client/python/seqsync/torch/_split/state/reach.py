@@ -1,6 +1,7 @@
 """Finds the mutable objects that a model's code can reach.
 
     self.strength                       # an attribute of a module, or of an object in one
+    layer.weight.grad_sample            # an attribute of a weight
     SETTINGS["strength"]                # a global variable that a method names
     lambda _, x, y: taken.append(y)     # the closure of a hook
 
@@ -49,6 +50,7 @@ from seqsync.torch._models.sending.packing import SentLate
 from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable, is_scalar
 from seqsync.torch._split.state import other_threads
 from seqsync.torch._split.state.large import sizes
+from seqsync.torch._transport.parts import is_wrapper
 
 Place = tuple[str, Any]  # the path of a table, and a key
 
@@ -62,6 +64,9 @@ _WAIT_SECONDS = 600.0  # for a thread pool of the model
 # These attributes stay with the hooks that they stand for. transformers would add its own again.
 LASTING = "_seqsync", "_output_capturing_hooks_installed"
 
+# These attributes mark the weights that ZeRO or FSDP1 manages.
+_MARKS_OF_SHARDING = "ds_id", "param_idx_in_group", "_hp_mapping", "_fsdp_flattened"
+_STATE_OF_ZERO = "ds_", "grad_accum"  # the beginnings of the attributes that its passes change
 _LIBRARIES = _packages.UNWATCHED_GLOBALS | sys.stdlib_module_names
 _OF_PYTORCH = frozenset(vars(nn.Module())) - {"training"}
 HOOK_TABLES = tuple(
@@ -69,6 +74,7 @@ HOOK_TABLES = tuple(
     for name, table in sorted(vars(nn.Module()).items())
     if isinstance(table, dict) and "hooks" in name and "state_dict" not in name
 )
+_OF_WEIGHT = " attributes"  # follows the path of a weight, in that of its attributes
 _DATA = Tensor, np.ndarray, *CONTAINERS
 _NAMESPACES = argparse.Namespace, types.SimpleNamespace, threading.local
 _QUEUES = queue.Queue, queue.SimpleQueue
@@ -105,6 +111,7 @@ class Reach:
         self.without_hooks: dict[str, Any] = {}  # the other tables, by path
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
         self._machines: list[object] = []  # objects that move weights in the background
+        self._unentered_weights: dict[str, Tensor] = {}  # by the path of their attributes
         self._seen: set[int] = set()
         self._seen_modules: set[int] = set()  # the ids of their attributes
         self._packages: set[str] = set()  # that define its modules
@@ -123,6 +130,9 @@ class Reach:
         self._add_modules("", module)
         self._pending.extend((f"argument {i}", x, 0) for i, x in enumerate(others))
         self._search()
+        while self._unentered_weights:
+            self._add_attributes_of_weights()
+            self._search()
         for path, (table, name) in self._large_attributes.items():
             if name in self._names_in_calls:
                 continue
@@ -188,7 +198,7 @@ class Reach:
     def _add_sharded_weights(self, module: nn.Module) -> None:
         """Adds the sharded weights of FSDP2, which a module does not show while it is gathered."""
         for position, entry in enumerate(compat.fsdp_parameters(module)):
-            self.weights[f"number {position} of FSDP2"] = entry.sharded
+            self._add_weight(f"number {position} of FSDP2", entry.sharded)
             self._seen.update(entry.ids, [id(entry.sharded)])
 
     def _add_weights(self, prefix: str, module: nn.Module) -> None:
@@ -198,9 +208,31 @@ class Reach:
         if fsdp1.is_unit(module):
             weights |= {f"shard {i}": p for i, p in enumerate(fsdp1.shards_of(module))}
         for name, p in weights.items():
-            if id(p) not in self._seen and not hasattr(p, "ds_id"):  # of ZeRO-3
+            if id(p) not in self._seen:
                 self._seen.add(id(p))
-                self.weights[f"{prefix}.{name}".lstrip(".")] = p
+                self._add_weight(f"{prefix}.{name}".lstrip("."), p)
+
+    def _add_weight(self, path: str, p: Tensor) -> None:
+        if not hasattr(p, "ds_id"):  # of ZeRO-3
+            self.weights[path] = p
+        if _may_have_attributes(p):
+            self._unentered_weights[f"{path}{_OF_WEIGHT}"] = p
+
+    def _add_attributes_of_weights(self) -> None:
+        """Adds the scalars among them, and the other values that the code found so far names.
+
+        Optimizers keep gradients and statistics there too, which would be costly to lend. ZeRO and
+        FSDP1 even keep this rank's own state there, and their passes change that.
+        """
+        weights, self._unentered_weights = self._unentered_weights, {}
+        names = {name for name in self._names_in_calls if not name.startswith(_STATE_OF_ZERO)}
+        for path, p in weights.items():
+            table: Any = vars(p)
+            if not table.keys().isdisjoint(_MARKS_OF_SHARDING):
+                table = contents.NamesAmong(p, names)
+            values = contents.read(table).items()
+            lent = {k: x for k, x in values if k in names or type(x) in SCALARS}
+            self._add_table(path, table, lent, 0)
 
     def _add_modules(self, prefix: str, root: nn.Module) -> None:
         # A module and its twin are one (calls/twins.py).
@@ -460,7 +492,9 @@ def _named_by(function: object, table: Any) -> list[Any]:
 
 def shown(path: str) -> str:
     """Returns a path as the user would write it."""
-    return path.removeprefix("function ").replace(" buffers", "").lstrip(".")
+    return (
+        path.removeprefix("function ").replace(" buffers", "").replace(_OF_WEIGHT, "").lstrip(".")
+    )
 
 
 def is_parent(path: str, others: Iterable[str]) -> bool:
@@ -474,6 +508,12 @@ def _shape_of(x: Any) -> object:
     named = {k: y for k, y in contents.read(x).items() if type(k) in SCALARS}
     keys = [k for k, y in named.items() if not (is_scalar(y) or isinstance(y, _DATA))]
     return keys, len(x) - len(named)
+
+
+def _may_have_attributes(p: Tensor) -> bool:
+    """Returns False if those of `p` hold its data, as in a quantized weight."""
+    is_plain = type(p) is nn.Parameter or hasattr(p, "device_mesh")
+    return is_plain or (p.requires_grad and not is_wrapper(p))
 
 
 def _attributes_of(module: nn.Module) -> dict[str, Any] | Names:

@@ -15,6 +15,7 @@ import functools
 import sys
 import threading
 import weakref
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from torch import Tensor, nn
@@ -32,6 +33,7 @@ from seqsync.torch._split.waiting import holding
 # The methods with which scripts keep a weight in its range under `no_grad`.
 _CLAMPS = "clamp_", "clamp_min_", "clamp_max_", "clip_", "copy_", "renorm_"
 _KEPT_BYTES = 1 << 28  # of the weights that a script may change between a call and its replay
+_ALIASES_KEPT = 8  # the latest results of `.data` of a weight, through which a line may still write
 
 
 def watch(weights: Iterable[Tensor]) -> None:
@@ -219,15 +221,55 @@ def _digest(p: Tensor) -> int:
     return differences.digests(differences.parts_by_name({"": p}), in_full=[""])[""]
 
 
+# Values, between two steps of the optimizer
+
+
+class OwnWrites:
+    """Notices that this rank may have changed weights in its own way, without reading them.
+
+    An optimizer keeps the ranks' weights equal. Sharpness-aware training also moves them along each
+    rank's own gradient, and moves them back before a periodic comparison may see that.
+    """
+
+    def __init__(self) -> None:
+        self._counts: dict[int, int | None] = {}  # the writes of each weight so far, by its id
+        self._data = DataWrites(set())
+        _own_writes.add(self)
+
+    def take(self, weights: Sequence[Tensor]) -> bool:
+        """Returns whether the ranks must compare these `weights`, and assumes that they do."""
+        have_changed = any(
+            self._counts.get(id(p)) != compat.write_count(p) or self._data.has_written(p)
+            for p in weights
+        )
+        self._data.followed.update(map(id, weights))
+        self.after_step(weights, is_averaged=True)
+        return have_changed
+
+    def after_step(self, weights: Iterable[Tensor], is_averaged: bool) -> None:
+        """Accepts an optimizer's update of the `weights`, if their gradients were averaged."""
+        for p in weights:
+            if id(p) in self._data.followed:
+                self._counts[id(p)] = compat.write_count(p) if is_averaged else None
+                self._data.forget(p)
+
+    def note_use(self, p: Tensor, data: Tensor, is_assigned: bool) -> None:
+        if id(p) in self._data.followed and (is_assigned or _is_from_script()):
+            self._data.note(p, data, is_assigned)
+
+
+_own_writes: weakref.WeakSet[OwnWrites] = weakref.WeakSet()
+
+
 # Values, during a pass
 
 
 @dataclasses.dataclass
 class DataWrites:
-    """Records what the thread of a pass has done with `.data`, by the id of each weight."""
+    """Records what the script has done with `.data`, by the id of each weight."""
 
     followed: set[int]
-    aliases: dict[int, list[Tensor]] = dataclasses.field(default_factory=dict)
+    aliases: dict[int, deque[Tensor]] = dataclasses.field(default_factory=dict)
     assigned: set[int] = dataclasses.field(default_factory=set)
     moved: set[int] = dataclasses.field(default_factory=set)  # its memory may hold another now
 
@@ -235,14 +277,23 @@ class DataWrites:
         is_written = any(map(compat.write_count, self.aliases.get(id(p), ())))
         return (is_written or id(p) in self.assigned) and id(p) not in self.moved
 
+    def forget(self, p: Tensor) -> None:
+        self.aliases.pop(id(p), None)
+        self.assigned.discard(id(p))
+        self.moved.discard(id(p))
+
     def note(self, p: Tensor, data: Tensor, is_assigned: bool) -> None:
         if not is_assigned:
-            self.aliases.setdefault(id(p), []).append(data)
+            aliases = self.aliases.setdefault(id(p), deque(maxlen=_ALIASES_KEPT))
+            if len(aliases) == _ALIASES_KEPT and compat.write_count(aliases[0]):
+                self.assigned.add(id(p))
+            aliases.append(data)
         elif (p.device, p.dtype, p.shape) != (data.device, data.dtype, data.shape):
             self.moved.add(id(p))
             self.aliases.pop(id(p), None)
         elif type(data) is not Tensor or not p.is_set_to(data):
             self.assigned.add(id(p))
+            self.aliases.pop(id(p), None)  # which would keep its old memory
 
 
 class _Thread(threading.local):
@@ -270,8 +321,10 @@ def _on_data(p: Tensor, data: Tensor, is_assigned: bool) -> None:
         writes = _thread.passes[-1]
         if id(p) in writes.followed and _is_from_script():
             writes.note(p, data, is_assigned)
-    else:
-        _before_use(p, data, is_assigned)
+        return
+    _before_use(p, data, is_assigned)
+    for each in list(_own_writes):
+        each.note_use(p, data, is_assigned)
 
 
 def _on_write(p: Tensor) -> None:

@@ -83,6 +83,7 @@ class Script(NamedTuple):
     """Holds what a backward pass takes from the owner's script, besides the gradients."""
 
     only: list[int] | None  # the positions of the weights that get a gradient, if it names them
+    frozen: list[int]  # see `CallWeights.frozen_since`. PyTorch gives those no gradient.
     streams: list[Any]
     dtype: torch.dtype  # the default one
     retained: list[int]  # the positions of the outputs that retain their gradient
@@ -256,6 +257,7 @@ class Passes:
             unused=request.weights.unused,
             are_weights_compared=request.weights.are_compared,
             turns=self._group.size,
+            must_compare_weights=request.hints.may_have_own_weights,
             must_measure=is_measured,
             only_measures=request.only_measures,
             received={id(x): (i, compat.write_count(x)) for i, x in enumerate(arguments.tensors)},
@@ -614,6 +616,7 @@ class Passes:
         device = request.stream_device
         own = Script(
             only,
+            request.weights.frozen_since() if self.is_own else [],
             random_states,
             torch.get_default_dtype(),
             request.inner_outputs.retained(),
@@ -637,6 +640,7 @@ class Passes:
             with present as edits, self._dividing(graph.leaves):
                 streams.set_states(device, script.streams)
                 with (
+                    request.weights.freezing(script.frozen),
                     graph.watched.watching(self.is_own) as changed,
                     peak.in_backward(self._peak, self.large if self.is_own else None),
                     operand_log.recording(log),

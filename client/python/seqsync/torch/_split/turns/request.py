@@ -8,7 +8,7 @@ import io
 import sys
 import types
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -23,7 +23,7 @@ from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.sending import contents, own_device, snapshot
 from seqsync.torch._models.sending.packing import Packed, StandIn, broadcast, is_dense, pack
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
-from seqsync.torch._split.backward.gradients import Grads
+from seqsync.torch._split.backward.gradients import Grads, with_flags
 from seqsync.torch._split.backward.reducers import FsdpOptions
 from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
@@ -35,6 +35,7 @@ from seqsync.torch._split.state.frozen import FrozenWeights
 from seqsync.torch._split.state.large.lending import LargeCache
 from seqsync.torch._split.state.reach import Reach, is_parent, mutables_in, shown
 from seqsync.torch._split.state.saved import SavedState
+from seqsync.torch._split.state.weight_access import OwnWrites
 from seqsync.torch._split.turns.threads import Surroundings
 from seqsync.torch._transport.memory import Download
 
@@ -111,6 +112,7 @@ class CallOptions(NamedTuple):
     offer: OfferTerms | None
     needs_padding: bool  # unless the script is known to read only the loss
     runs_whole: bool  # on this rank, beside the turns of others
+    own_writes: OwnWrites | None  # unless the call trains nothing that each rank has a copy of
     learning: Learning | None
     changing: set[str] | None  # see `SavedState`
     cache: LargeCache  # likewise
@@ -125,6 +127,7 @@ class SearchHints(NamedTuple):
     shares_containers: bool
     may_read_alone: bool
     may_observe_logits: bool
+    may_have_own_weights: bool
     has_other_hooks: bool  # than some rank
 
 
@@ -132,28 +135,45 @@ class CallWeights:
     """Holds the weights that a call can reach, with their `requires_grad` at that time."""
 
     def __init__(self, modules: Iterable[nn.Module], model: nn.Module) -> None:
-        parameters = tree.tensors_in(tree.parameter_tables(modules))
-        self._flags = [(p, p.requires_grad) for p in parameters if p.is_leaf]
+        tables = tree.parameter_tables(modules)
+        places = {id(p): (table, name, p) for table in tables for name, p in table.items()}
+        leaves = [
+            (table, name, p) for table, name, p in places.values() if p is not None and p.is_leaf
+        ]
+        self._flags = [(p, p.requires_grad) for _, _, p in leaves]
+        self._trainable = [(table, name, p) for table, name, p in leaves if p.requires_grad]
         self.all = [p for p, _ in self._flags]
-        self.trainable = [p for p, is_trainable in self._flags if is_trainable]
+        self.trainable = [p for _, _, p in self._trainable]
         # Beside a backbone, the model may have an average of it, which the script updates.
         self.unused = set(map(id, tree.parameters(model))) - set(map(id, self.all))
         self.are_compared = False  # in a turn; `SavedState.weights` notices later changes
 
-    @contextlib.contextmanager
-    def as_at_call(self) -> Iterator[None]:
+    def as_at_call(self) -> contextlib.AbstractContextManager[None]:
         """Gives each weight the `requires_grad` that it had at the call, inside the block.
 
         A GAN freezes and thaws its networks between a call and its backward pass.
         """
-        changed = [(p, flag) for p, flag in self._flags if p.requires_grad != flag]
-        for p, flag in changed:
-            p.requires_grad_(flag)
-        try:
-            yield
-        finally:
-            for p, flag in changed:
-                p.requires_grad_(not flag)
+        return with_flags(self._flags)
+
+    def frozen_since(self) -> list[int]:
+        """Returns the positions of the `trainable` weights that the script has frozen by now."""
+        return [
+            i
+            for i, (table, name, p) in enumerate(self._trainable)
+            if not (p.requires_grad and _in_its_place(table, name, p).requires_grad)
+        ]
+
+    def freezing(self, positions: list[int]) -> contextlib.AbstractContextManager[None]:
+        """Freezes these `trainable` weights for a backward pass, which then passes them by."""
+        places = [self._trainable[i] for i in positions]
+        weights = {id(x): x for place in places for x in (place[-1], _in_its_place(*place))}
+        return with_flags((p, False) for p in weights.values())
+
+
+def _in_its_place(table: Any, name: str, p: Tensor) -> Tensor:
+    """Returns what a module has in the place of `p`. FSDP2 leaves its root's weights gathered."""
+    present = dict(table.items()).get(name)  # That of TorchScript is no dict.
+    return present if isinstance(present, nn.Parameter) else p
 
 
 class Request:
@@ -238,10 +258,14 @@ class Request:
             )
         # A use that these two miss raises an error.
         uses = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
+        own_writes = self.options.own_writes
+        trainable = [p for p in reach.weights.values() if p.requires_grad]
+        has_written = own_writes is not None and own_writes.take(trainable)
         # Any refusal must follow this exchange: only then can all ranks begin the call again.
         digest = zlib.crc32(repr(reach.shapes).encode())
         hooks = zlib.crc32(repr(reach.hook_counts).encode())
-        by_rank = group.numbers(digest, hooks, reach.has_queue, bool(reach.shared), *uses)
+        own_flags = reach.has_queue, bool(reach.shared), *uses, has_written
+        by_rank = group.numbers(digest, hooks, *own_flags)
         shapes, all_hooks, *flags = zip(*by_rank, strict=True)
         hints = SearchHints._make([*map(any, flags), len(set(all_hooks)) > 1])
         if len(set(shapes)) == 1:
