@@ -99,6 +99,14 @@ def test_checkpointed_norms_and_hooks_get_all_their_updates(launch):
     launch(compare, 2, [("DDP", x) for x in (*loops, present.hooks_in_several_passes)])
 
 
+def test_a_checkpoint_reads_a_large_buffer_that_a_later_call_has_updated(launch):
+    launch(compare, 2, [("DDP", present.large_buffer_in_two_calls)])
+
+
+def test_an_expanded_attribute_equals_its_copies(launch):
+    launch(compare, 2, [("DDP", present.expanded_attributes)])
+
+
 @prerelease
 def test_a_removed_hook_does_not_run_again(launch):
     def main():

@@ -230,7 +230,7 @@ def test_the_questions_to_the_daemon():
     "other, count",
     [
         (FITTING._replace(later_batches=3, later_calls=2), 2),
-        (FITTING._replace(later_batches=2, later_calls=2), 1),
+        (FITTING._replace(later_batches=2, later_calls=2), 0),
         (FITTING, 0),
         (rank(later_batches=3), 0),
     ],
@@ -238,6 +238,22 @@ def test_the_questions_to_the_daemon():
 def test_how_many_meetings_are_skipped(other, count):
     own = FITTING._replace(later_batches=3, later_calls=3)
     assert agreement.meetings_to_skip([own, other]) == count
+
+
+@pytest.mark.parametrize(
+    "later_batches, may_run_alone, behind",
+    [
+        ([2, 2, 2], [True, True, True], []),
+        ([2, 1, 0], [True, False, False], [0]),
+        ([2, 0, 2], [True, False, True], [0, 2]),
+        ([2, 0, 2], [True, True, False], []),
+    ],
+)
+def test_an_extra_call_gives_way_unless_it_needs_a_turn(later_batches, may_run_alone, behind):
+    pairs = zip(later_batches, may_run_alone, strict=True)
+    assert (
+        agreement.ranks_behind([rank(later_batches=n, may_run_alone=x) for n, x in pairs]) == behind
+    )
 
 
 def test_the_longest_later_call_is_weighed_against_the_rest_of_the_step():

@@ -15,7 +15,8 @@ import torch.distributed as dist
 from support.gpus import join
 from support.split.auto import routes_of_calls
 from support.split.drivers import train_on
-from support.split.jobs import PROBES, Net, compare, error, expecting
+from support.split.jobs import PROBES, Net, compare, count, counted, error, expecting
+from support.split.pairs import Dense, noting_timers
 from support.split.restarts import Service, is_split_rank_0
 from support.split.short import LanguageModel
 
@@ -67,7 +68,10 @@ def train(job, loss_of=usual_loss, make=Net, batch=None, **options):
 
 def routes_in(value, *losses, device="cpu", **options):
     loops = (functools.partial(train, loss_of=x, **options) for x in losses)
-    marks = {"whole": True, "warning": "larger inputs than the trainer's batch|comes between"}
+    warning = (
+        "larger inputs than the trainer's batch|comes between|other ranks do not make the call"
+    )
+    marks = {"whole": True, "warning": warning}
     _, runs = compare(value, [("Trainer", expecting(**marks)(x)) for x in loops], device)
     return [(probes["routes"], warnings, probes) for probes, _, warnings in runs]
 
@@ -94,6 +98,37 @@ def test_a_long_batch_at_each_position(launch):
         assert doubled[:2] == ([x.replace(".", "m") for x in ROUTES], [])
         assert late[0] == ["m...", *["TTTT"] * 4]
         assert len(late[1]) == 1
+
+
+def with_extra_calls(model, x, number, has_gradients):
+    """In each later step, the ranks call the model again in other micro-batches, if at all."""
+    step, position = divmod(number, ACCUMULATION)
+    whole_calls = counted("long whole calls")
+    loss = error(model(x), x)
+    count("long and whole", counted("long whole calls") - whole_calls)
+    if step == 0 or position == (step + 2 * dist.get_rank()) % (ACCUMULATION + 1):
+        with torch.set_grad_enabled(has_gradients):
+            extra = error(model(x[:, :SHORT].flip(1)), 1)
+        return loss + extra
+    return loss
+
+
+def _with_extra_calls(folder=None):
+    if folder:
+        join(folder)
+    losses = (functools.partial(with_extra_calls, has_gradients=x) for x in (False, True))
+    with noting_timers() as timers:
+        runs = routes_in(2, *losses, make=Dense, device="cuda" if folder else "cpu")
+    return timers, [probes["long and whole"] for _, _, probes in runs]
+
+
+def test_extra_calls_cost_no_turn_and_wait_for_no_timer(launch):
+    assert launch(_with_extra_calls) == [([], [0, 0])] * 2
+
+
+@thorough
+def test_extra_calls_on_gpus(gpus, tmp_path):
+    assert gpus(_with_extra_calls, tmp_path) == [([], [0, 0])] * 2
 
 
 class TakesTheBatch(Net):

@@ -42,7 +42,7 @@ def model_and_clips(script, job):
     return net, clips
 
 
-def train_on(job, net, batches, loss_of, **options):
+def train_on(job, net, batches, loss_of, callbacks=None, **options):
     """Has Trainer run through this rank's `batches`, in their order."""
     import transformers
 
@@ -57,9 +57,9 @@ def train_on(job, net, batches, loss_of, **options):
         arguments = transformers.TrainingArguments(
             folder, use_cpu=job.device.type == "cpu", report_to=[], save_strategy="no",
             disable_tqdm=True, optim="sgd", learning_rate=0.1, num_train_epochs=1,
-            logging_steps=1, ddp_find_unused_parameters=False, **options,
+            logging_steps=1, **{"ddp_find_unused_parameters": False} | options,
         )  # fmt: skip
-        trainer = Trainer(net, arguments)
+        trainer = Trainer(net, arguments, callbacks=callbacks)
         trainer.remove_callback(transformers.PrinterCallback)
         trainer.train()
     job.log += [x["loss"] for x in trainer.state.log_history if "loss" in x]

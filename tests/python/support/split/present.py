@@ -13,6 +13,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from seqsync.torch._split.state.saved import COPIED_ELEMENTS
 from support.split.jobs import WIDTH, Block, Net, error
 from support.split.short import threshold
 
@@ -285,6 +286,55 @@ def norms_in_a_derivative(job, create_graph=False):
         return loss / (100 * slope.norm())
 
     model = job.wrap(Discriminator, broadcast_buffers=False)
+    job.train(model, loss_of)
+
+
+class WithMemory(Net):
+    """Each call updates a large buffer, which its checkpoints read again in the backward pass."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("memory", torch.ones(COPIED_ELEMENTS + 1))
+
+    def run_block(self, block, x):
+        return checkpoint(
+            lambda x: (block(x) * self.memory[:WIDTH].clone()).tanh(), x, use_reentrant=False
+        )
+
+    def forward(self, x):
+        self.memory.data.mul_(0.9)  # PyTorch does not count this write
+        return super().forward(x)
+
+
+def large_buffer_in_two_calls(job):
+    model = job.wrap(WithMemory, broadcast_buffers=False)
+    job.train(model, lambda x, _: error(model(x), x) + error(model(x.sin()), x))
+
+
+class Scaled(Net):
+    def run_block(self, block, x):
+        def layer(x):
+            scores = F.linear(x, self.table)
+            return (block(x) * self.gain + scores.mean()).tanh()
+
+        return checkpoint(layer, x, use_reentrant=False)
+
+
+def expanded_attributes(job):
+    """The owner computes with its expanded tensors, and the other ranks with dense copies."""
+    model = job.wrap(Scaled)
+    (net,) = job.nets
+
+    def assign_attributes(value):
+        net.gain = torch.tensor([value], device=job.device).expand(WIDTH)
+        net.table = net.gain.expand(1 << 17, WIDTH)  # too large for the log to read whole
+
+    def loss_of(x, step):
+        assign_attributes(1.0 + job.rank)
+        loss = job.gathered(error(model(x), x), step == 1)
+        assign_attributes(0.5)
+        return loss
+
     job.train(model, loss_of)
 
 
