@@ -28,9 +28,12 @@ IN_TURNS = 4 * K, 16 * K, 32 * K
 MICRO_BATCHES = 480  # of each rank
 # By the longest document and the accumulation
 TARGETS = {
-    (8 * K, 4): Target(1.10, 1.156, HOST_SPREAD),
-    (8 * K, 8): Target(1.05, 1.064, HOST_SPREAD),
+    (8 * K, 4): Target(1.03, 1.156, HOST_SPREAD),
+    (8 * K, 8): Target(1.03, 1.064, HOST_SPREAD),
     (8 * K, 16): Target(1.03, 1.05, HOST_SPREAD),
+    (16 * K, 4): Target(1.03, 1.156, HOST_SPREAD),
+    (16 * K, 8): Target(1.03, 1.064, HOST_SPREAD),
+    (16 * K, 16): Target(1.03, 1.05, HOST_SPREAD),
     (32 * K, 4): Target(0.67, 0.735, HOST_SPREAD),
     (32 * K, 8): Target(0.76, 0.834, HOST_SPREAD),
     (32 * K, 16): Target(0.91, 0.959, HOST_SPREAD),
@@ -118,15 +121,15 @@ def _trace_and_route(token_bytes, job):
             return traced, None
         (watching,) = watched.models()
         tree.share()
-        rows = [*TARGETS, (8 * K, 1), (32 * K, 1)]
-        return traced, {row: list(_routes(watching, _draw(row[0]), row[1])) for row in rows}
+        rows = [*TARGETS, *((longest, 1) for longest, _ in TARGETS)]
+        return traced, {row: list(_routes(watching, _draw(row[0]), row[1])) for row in set(rows)}
 
 
 def _routes(model, batches, accumulation):
     """Decides for all ranks, as `beginning.begin` does for one."""
+    aheads = [Ahead() for _ in range(GROUP)]
     for start in range(0, len(batches), accumulation):
         step = [list(map(_inputs, tokens)) for tokens in batches[start : start + accumulation]]
-        aheads = [Ahead() for _ in range(GROUP)]
         for ahead, own in zip(aheads, zip(*step, strict=True), strict=True):
             ahead.begin_step(own)
         skips = 0
@@ -151,13 +154,11 @@ def _summary(model, ahead, inputs):
     model.short_calls.ahead = ahead
     shape = skipping._shape_of(model, inputs)
     own = facts.assess(model, model.module, inputs, shape, in_trainer=True)
-    cost = facts.cost_for_balance(model, model.module, own, shape)
-    later = skipping.later_calls(model, model.module, inputs, cost) if own.fit.is_whole else []
-    return agreement.Summary(
+    summary = agreement.Summary(
         size=1,
         fits_whole=own.fit.is_whole,
         least_ranks=own.fit.least_ranks or GROUP,
-        later_calls=len(later),
         peaks=own.peaks,
-        cost=cost,
+        cost=facts.cost_for_balance(model, model.module, own, shape),
     )
+    return skipping.looking_ahead(model, model.module, inputs, shape, summary)[0]

@@ -68,7 +68,7 @@ def test_auto_is_checked_on_batches_that_fit(start, finish, place, split, option
     assert ("Teacher: 6 batches without gradients" in output) == ("teacher" in options)
     (model,) = report["auto"]["models"]
     assert "those of forced turns. With auto, up to 4 of the 6 batches" in output
-    assert f"the limit for one rank is {model['most_tokens']} tokens" in output
+    assert model["most_tokens"] is None and "the limit for one rank" not in output
 
 
 @pytest.mark.slow

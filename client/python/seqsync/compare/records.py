@@ -69,7 +69,7 @@ class AutoChoices(NamedTuple):
     ranks: int  # of the largest group
     batches: int
     fitting_batches: int  # that may run whole
-    most_tokens: int | None  # that fit one rank
+    most_tokens: int | None  # that fit one rank, if SEQSYNC_SPLIT_ABOVE says so
 
 
 class PeakPhase:

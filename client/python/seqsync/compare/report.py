@@ -120,7 +120,7 @@ def _auto_sentence(model: AutoChoices) -> str:
     count = f"up to {model.fitting_batches}" if model.fitting_batches else "none"
     text = f"With auto, {count} of the {model.batches} batches of {model.name} would run whole"
     if model.most_tokens is None:
-        return f"{text}; it has found no limit in these steps"
+        return text
     return f"{text}; the limit for one rank is {model.most_tokens} tokens"
 
 

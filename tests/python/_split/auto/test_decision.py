@@ -17,6 +17,7 @@ from seqsync.torch._split.decision.agreement import ALL_FREE, CommonCall, Peaks,
 from seqsync.torch._split.decision.fitting import BatchFacts, Fit, Prediction, Room, WholeNeed
 from seqsync.torch._split.decision.joining import Callee, Offer, Place, TrainingFacts
 from seqsync.torch._split.decision.reasons import Reason
+from seqsync.torch._split.short.ahead import Ahead
 
 PAGE = Path(__file__).parents[4] / "docs/reference/turns.md"
 TABLE = re.compile(r"(?<=\| if \| the call \|\n\|---\|---\|\n)(\|.*\n)*")
@@ -256,9 +257,20 @@ def test_an_extra_call_gives_way_unless_it_needs_a_turn(later_batches, may_run_a
     )
 
 
-def test_the_longest_later_call_is_weighed_against_the_rest_of_the_step():
-    question = agreement.question_of_step(Cost(4), [Cost(2), Cost(90), Cost(3)], 4, group_size=3)
-    assert question == Question([Cost(90), Cost(9), Cost(9)], [True] * 3)
+def test_a_call_that_the_step_hides_gets_no_turn_for_balance():
+    call = CommonCall(group_size=2)
+    long, short = (FITTING._replace(cost=Cost(x), is_hidden=True) for x in (90, 3))
+    assert agreement.ranks_without_daemon([long, short], call) == [1, 1]
+    assert agreement.ranks_without_daemon([long._replace(is_hidden=False), short], call) is None
+
+
+@pytest.mark.parametrize("batches, largest_hidden", [(1, 0), (4, 160), (8, 320)])
+def test_a_turn_for_balance_must_save_two_steps(batches, largest_hidden):
+    ahead = Ahead()
+    ahead.begin_step([{}] * batches)
+    for flops in 5, 15:
+        ahead.note_flops(flops)
+    assert ahead.hides(largest_hidden, ranks=2) and not ahead.hides(largest_hidden + 1, ranks=2)
 
 
 def test_a_summary_keeps_its_fields_between_the_ranks():
@@ -276,7 +288,7 @@ def test_the_folder_imports_nothing_that_has_effects():
 
 
 HEADINGS = {
-    Reason.IN_TRANSFORM: "Any call",
+    Reason.TURNED_OFF: "Any call",
     Reason.ONLY_TRAINING: "A call that is to be offered",
     Reason.ALONE: "When the other ranks answer",
     Reason.REQUIRED: "This rank's batch",

@@ -1,5 +1,7 @@
 """Calls that fit run whole, and the others take turns."""
 
+import contextlib
+import io
 import os
 import re
 import warnings
@@ -62,8 +64,36 @@ def _with_found_and_pinned_limit():
 def test_only_the_first_batches_and_one_that_does_not_fit_are_split(launch):
     lines, found, pinned = launch(_with_found_and_pinned_limit)[0]
     assert found == pinned == [[-60, -60, -50], [70], [-200, 50], [60]]  # split ones are negative
-    (limit,) = re.findall(r"SEQSYNC_SPLIT_ABOVE=(\d+)", "".join(lines))
-    assert 70 <= int(limit) < 200
+    assert "SEQSYNC_SPLIT_ABOVE" not in "".join(lines)  # The first steps cannot show a true limit.
+
+
+def _debug_lines():
+    os.environ["SEQSYNC_LOG"] = "debug"
+    set_variable("auto")
+    job = Job("DDP")
+    model = job.wrap()
+    embedding = job.wrap(lambda: torch.nn.Linear(WIDTH, WIDTH))
+    with mock.patch.object(room, "free_bytes", lambda _: 300_000):
+        with contextlib.redirect_stderr(io.StringIO()) as output:
+            for lengths in (60, 50), (60, 60), (50, 200):
+                error(model(embedding(job.batch(lengths[job.rank]))), 1).backward()
+            with seqsync.torch.unsplit(model.module):
+                model(job.batch())
+    return re.findall(r"seqsync: rank \d: .*test_fitting.py:\d+: (.*)", output.getvalue())
+
+
+@pytest.mark.skipif(not compat.SHOWS_SAVED_TENSORS, reason="this PyTorch hides its saved tensors")
+def test_a_line_for_each_call_says_why_and_a_tiny_layer_takes_no_turn(launch):
+    *lines, last = launch(_debug_lines)[1]
+    assert len(lines) == 6
+    assert all(re.match("Linear runs whole, since .* tiny layer", x) for x in lines[::2])
+    first, fitting, long = lines[1::2]
+    assert first.startswith("Net takes a turn, since no step like it has been measured")
+    assert re.fullmatch(
+        r"Net runs whole, .*; predicted whole: [\d.]+ KiB, free: 293.0 KiB", fitting
+    )
+    assert long.startswith("Net takes a turn, since it is predicted to need more than")
+    assert last == "Net runs whole, since it is inside seqsync.torch.unsplit"
 
 
 def _alone():
@@ -237,12 +267,12 @@ def _sizes_of_kinds():
         model.requires_grad_(True)
         found += map(size_of_last_step, (False, True, False))
         sum(error(model(job.batch(100), False), 1) for _ in range(3)).backward()
-    return found, vars(model.module)[MARK].short_calls.calls_in_backward
+    return found, list(vars(model.module)[MARK].short_calls.calls_in_backward.values())
 
 
 @prerelease
 def test_flags_and_unfrozen_layers_have_their_own_predictions(launch):
-    assert launch(_sizes_of_kinds) == [([1, 1, 2, 1], 3)] * 2
+    assert launch(_sizes_of_kinds) == [([1, 1, 2, 1], [3])] * 2
 
 
 class WithFrontend(Net):

@@ -1,7 +1,6 @@
 """Compares the predicted memory of whole calls with the allocator's peak on mock GPUs."""
 
 import contextlib
-import math
 import os
 from typing import NamedTuple
 
@@ -17,7 +16,6 @@ from torch.utils.checkpoint import checkpoint
 from seqsync.torch._internals import compat
 from seqsync.torch._split.model.watched import MARK
 from seqsync.torch._split.short import head
-from seqsync.torch._split.short.tokens import Shape
 
 pytestmark = pytest.mark.skipif(
     not compat.SHOWS_SAVED_TENSORS, reason="this PyTorch does not show its saved tensors"
@@ -179,27 +177,6 @@ def test_the_prediction_bounds_the_peak(gpus, tmp_path, name):
     for training, inference in gpus(ratios_of, case, tmp_path, env=env, imports=imports):
         assert all(1 <= x <= case.most * longer for x, longer in training), training
         assert all(1 <= x <= 2 * longer for x, longer in inference), inference
-
-
-def test_a_call_grows_with_its_fastest_part():
-    def shape(text, patches):
-        inputs = {"ids": torch.ones(1, text, dtype=torch.long), "pixels": torch.ones(patches, 3)}
-        return Shape.of(inputs, 0)
-
-    measured = shape(2000, 8000)
-    assert shape(6000, 2000).growth_over(measured) == 3
-    assert shape(1500, 4000).growth_over(measured) == 0.75
-    assert measured.growth_over(shape(2000, 0)) == math.inf
-
-
-def test_a_call_grows_with_an_integer():
-    def shape(tokens, kept):
-        return Shape.of({"ids": torch.ones(1, tokens, dtype=torch.long), "logits_to_keep": kept}, 0)
-
-    measured = shape(8000, 2000)
-    assert shape(8000, 6000).growth_over(measured) == 3
-    assert shape(2400, 2000).growth_over(measured) == 1
-    assert shape(8000, 0).flags != measured.flags  # since 0 keeps all logits
 
 
 def deferring_under_fsdp2(folder):

@@ -226,15 +226,12 @@ def _log_of_three_models(free_bytes):
     for _ in range(5):
         error(third(second(first(job.batch(100)))), 1).backward()
         job.step(*models)
-    found = (vars(x.module)[MARK].short_calls.found_limits[x.module] for x in models)
-    return "\n".join(lines), [x.tokens for x in found]
+    return "\n".join(lines)
 
 
 def test_several_models_share_their_lines(launch):
-    log, limits = launch(_log_of_three_models, 1 << 30)[0]
+    log = launch(_log_of_three_models, 1 << 30)[0]
     assert re.findall(r"splits (.*) over", log) == ["Net", "Encoder, Decoder"]
-    assert len(set(limits)) == 3
-    assert re.findall(r"SEQSYNC_SPLIT_ABOVE=(\d+)", log) == [str(min(limits))]
     assert "every batch" not in log
 
 

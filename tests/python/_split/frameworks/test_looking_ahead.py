@@ -82,6 +82,10 @@ def with_a_collective(model, x, _number):
     return error(model(x), x) / tokens * x.shape[1]
 
 
+def trimming(model, x, number):
+    return error(model(x[:, : -1 - number % 3]), 1)
+
+
 def always_doubled(model, x, _number):
     return error(model(x.repeat(1, 2, 1)), 1)
 
@@ -92,10 +96,10 @@ def enlarged_late(model, x, number):
 
 
 def test_a_long_batch_at_each_position(launch):
-    losses = usual_loss, with_a_collective, always_doubled, enlarged_late
-    for usual, with_collective, doubled, late in launch(routes_in, 2, *losses):
-        assert usual[:2] == with_collective[:2] == (ROUTES, [])
-        assert doubled[:2] == ([x.replace(".", "m") for x in ROUTES], [])
+    losses = usual_loss, trimming, with_a_collective, always_doubled, enlarged_late
+    for usual, trimmed, with_collective, doubled, late in launch(routes_in, 2, *losses):
+        assert usual[:2] == trimmed[:2] == (ROUTES, [])
+        assert doubled[:2] == with_collective[:2] == ([x.replace(".", "m") for x in ROUTES], [])
         assert late[0] == ["m...", *["TTTT"] * 4]
         assert len(late[1]) == 1
 

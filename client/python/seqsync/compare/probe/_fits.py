@@ -47,11 +47,5 @@ class FitWatch:
             planned = [fit for number, fit in fits.items() if number < model.planned_calls]
             if planned and model.run.is_auto:
                 name = type(model.module).__name__
-                choices = name, model.run.size(), len(planned), sum(planned), _limit_of(model)
+                choices = name, model.run.size(), len(planned), sum(planned), model.run.threshold()
                 record.auto.append(AutoChoices(*choices))
-
-
-def _limit_of(model: Any) -> int | None:
-    threshold: int | None = model.run.threshold()
-    found = min((x.tokens for x in model.short_calls.found_limits.values()), default=None)
-    return found if threshold is None else threshold

@@ -138,6 +138,7 @@ class SplitCall(Call):
         self.result_is_added = False  # of the running operator; only a graph can tell
         self.samples = 0  # in the batch, if that is known
         self.most_tokens = 0  # with which a split has begun so far
+        self.needless_masks: set[bool] = set()  # True for a mask that no such call would build
         self.most_ids = 0  # likewise, in an embedding
         self.has_skipped_padding = False
         self.has_split_pixels = False  # in a convolution whose outputs need not be tokens

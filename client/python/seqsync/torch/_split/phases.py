@@ -33,7 +33,7 @@ from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._sharded.call import RunningTurn, running
-from seqsync.torch._split.decision.reasons import Why
+from seqsync.torch._split.decision.reasons import Reason, Why
 
 
 class Phase(enum.Enum):
@@ -118,6 +118,8 @@ class CallState:
         self.is_obstacle_lasting = False  # it may show in any turn, so no later call tries turns
         self.runs_collectives = True  # of the model, in the running pass; or else they stop it
         self.offer: OfferTerms | None = None
+        self.fit_reason: Reason | None = None  # for the route that this rank's batch would need
+        self.memory: tuple[float, float] | None = None  # its predicted bytes, and the free ones
         self.was_too_large = False  # it has run whole, and out of memory
         self.is_measured = False  # by a forward pass, after which it has begun again
         self.has_result = False  # it has run whole, and only serves the turns of those that were

@@ -159,6 +159,7 @@ class ModelScope(Scope):
         self._batch_shape = batch_shape(inputs)
         self._attention_mask = inputs.get("attention_mask")
         self._position_ids = inputs.get("position_ids")
+        self.has_positions = self._position_ids is not None  # which may mark packed documents
         # Both are kept, so that a checkpoint recomputes in the layouts of the forward pass.
         self._expected: dict[torch.Size, Split | None] = {}
         self._layouts: dict[tuple[str, torch.Size], Split | None] = {}
@@ -280,6 +281,15 @@ def _attention(
     return original(module, *args, **kwargs)
 
 
+def _is_never_built(kind: str, original: mask.Builder, options: dict[str, Any]) -> bool:
+    """Returns whether SDPA needs no mask, whatever the length and the values of the inputs."""
+    assert isinstance(running.scope, ModelScope)
+    if kind != "sdpa" or running.scope.has_positions or not mask.is_known(kind, original):
+        return False
+    may_hide_keys = options.get("attention_mask") is not None or options.get("local_size")
+    return not may_hide_keys and mask.is_skipped(original, options, None)
+
+
 @compat.uncompiled
 def _mask(kind: str, original: mask.Builder, *args: object, **options: Any) -> Tensor | None:
     """Stands for the mask function `original`, and returns a deferred mask where it can."""
@@ -288,6 +298,7 @@ def _mask(kind: str, original: mask.Builder, *args: object, **options: Any) -> T
         return original(*args, **options)
     shape = mask.square_shape(options)
     call, shared = active
+    call.needless_masks.add(shape is not None and _is_never_built(kind, original, options))
     if shape is None and shared.fills_cache:
         return cached_attention.defer_mask(call, kind, original, options)
     if shape is None:

@@ -205,9 +205,8 @@ def register_hook(op: Op) -> object:
     if only_waits or (only_scales and (is_only_user or operand_log.active.log)):
         handles = [entry.register_hook(hook) for entry in entries(source_of(x))]
         return handles[0]
-    if (
-        running.turn and not x.call.ranks_may_differ
-    ):  # All ranks add it, but it may ask for its rank.
+    if running.turn and not x.call.ranks_may_differ:
+        # All ranks add this hook, but it may ask for its rank.
         hook = _as_script_hook(x.call, hook, is_common=True)
     return _add_hook(x, hook)
 

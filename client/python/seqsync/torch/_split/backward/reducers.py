@@ -62,11 +62,13 @@ class Reducer:
 
     communicates = False  # in every backward pass, between all ranks
     must_be_called = False  # a call that goes around the wrapper is not a usual training call
+    averages_once = False  # for each call, however many backward passes it has
     is_due = False  # a call outside `no_sync` has not been averaged yet
     has_own_gradients = False  # the latest training call was under `no_sync`
     averages = 0  # that seqsync has begun in DDP's place
     on_average: Callable[[], None] | None = None  # precedes each of those
-    has_joined_ranks = False  # under DDP's `Join`, some have run out of batches
+    is_in_join = False  # of DDP, which drops the gradients that a rank has when it joins
+    has_joined_ranks = False  # some have run out of batches there
     splits_layers = True  # they may take turns inside a call that cannot
     kept_share = 1.0  # of the gradients of a turn, which stays on this rank during the next
 
@@ -174,6 +176,7 @@ class DdpReducer(Reducer):
     """
 
     must_be_called = True
+    averages_once = True
 
     def __init__(self, ddp: Any) -> None:
         self._ddp = weakref.ref(ddp)
@@ -284,10 +287,11 @@ class DdpReducer(Reducer):
                 self.has_joined_ranks = count.item() < ddp.process_group.size()
             return work
 
+        self.is_in_join = compat.is_ddp_in_join(ddp)
         self.has_joined_ranks = False
         with contextlib.ExitStack() as stack:
             stack.enter_context(_patches.ddp_forward.wrapped(end_forward, of=ddp))
-            if compat.is_ddp_in_join(ddp):
+            if self.is_in_join:
                 stack.enter_context(_patches.ddp_join.wrapped(count_ranks))
             yield
 
@@ -361,7 +365,7 @@ class DdpReducer(Reducer):
         ddp: Any = self._ddp()
         self.is_due = self.has_own_gradients = False
         self.averages += 1
-        if self.on_average:
+        if self.on_average and not self.has_joined_ranks:  # which average without coming here
             self.on_average()
         with (
             patched(ddp, "require_backward_grad_sync", True),

@@ -128,9 +128,11 @@ def _packed_arguments(model: WatchedModel, module: nn.Module, inputs: Inputs) ->
     raise obstacle.copy()
 
 
-def _size_of_call(module: nn.Module, inputs: Inputs, arguments: Packed) -> int:
+def _size_of_call(model: WatchedModel, module: nn.Module, inputs: Inputs, arguments: Packed) -> int:
     """Returns the bytes of the arguments, or 0 if no turn is worthwhile, as for a small head."""
-    if not (has_stack(module) or has_long_input(inputs)):
+    if not has_stack(module) and (
+        not has_long_input(inputs) or facts.is_tiny(model, module, inputs)
+    ):
         return 0
     return len(arguments.data) + sum(x.nbytes for x in arguments.tensors)
 
@@ -155,7 +157,8 @@ def _agree(
     arguments = _packed_arguments(model, module, inputs)
     shape = Shape.of(inputs, len(arguments.data))
     own = _assess(state, model, module, inputs, shape, step)
-    size = _size_of_call(module, inputs, arguments)
+    state.fit_reason, state.memory = own.fit.reason, own.memory
+    size = _size_of_call(model, module, inputs, arguments)
     cost = facts.cost_for_balance(model, module, own, shape, size)
     summary = _summary(state, model, module, arguments, own.fit)
     summary = summary._replace(size=size, peaks=own.peaks, cost=cost)

@@ -13,7 +13,7 @@ from seqsync.torch._internals import tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.cost import Cost
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import advice, large_arguments, rule
+from seqsync.torch._split.calls import large_arguments, rule
 from seqsync.torch._split.decision import fitting
 from seqsync.torch._split.decision.agreement import ALL_FREE, Peaks
 from seqsync.torch._split.decision.fitting import (
@@ -28,11 +28,13 @@ from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.short import room
-from seqsync.torch._split.short.limits import Limits, Nearest
+from seqsync.torch._split.short.limits import Limits
+from seqsync.torch._split.short.measured import Nearest
 from seqsync.torch._split.short.planner import cost_of_turn
-from seqsync.torch._split.short.tokens import Shape
+from seqsync.torch._split.short.tokens import Shape, sizes_of
 
 _NEGLIGIBLE = 0.1  # of the activations that a rank holds in a turn of another model
+_TINY = 1 << 20  # products of a token and a weight
 _COMMUNICATOR_BYTES = 2 << 30
 
 
@@ -40,6 +42,9 @@ class Assessment(NamedTuple):
     fit: Fit
     tokens: float = math.inf  # the most that the call may have
     peaks: Peaks = Peaks()
+    memory: tuple[float, float] | None = (
+        None  # the predicted bytes of a whole call, and the free ones
+    )
 
 
 def position_of_call(model: WatchedModel) -> int:
@@ -67,7 +72,7 @@ def assess(
     if vae := rule.thread.vae_call:
         space = _room_without_gradients(model, vae.device, is_needed=vae.is_image)
         fit = fitting.fit_of_vae(vae.nbytes, vae.is_image, run.is_auto, run.threshold(), space)
-        return Assessment(fit)
+        return Assessment(fit, memory=(vae.nbytes, space.free))
     has_gradients = torch.is_grad_enabled()
     limits = model.short_calls.limits(module, has_gradients)
     trained = model.short_calls.limits(module, True)
@@ -98,7 +103,14 @@ def assess(
         if prediction := predict_without_gradients(model, module, shape, tokens):
             space = _room_without_gradients(model, _device_of(model))
             facts = facts._replace(room=space, prediction=prediction)
-    return Assessment(fitting.fit(facts), tokens)
+    return _assessment(fitting.fit(facts), facts)
+
+
+def _assessment(fit: Fit, facts: BatchFacts) -> Assessment:
+    if facts.room is None:
+        return Assessment(fit, facts.tokens)
+    need = facts.prediction.whole[fit.defers_logits] if facts.prediction else math.inf
+    return Assessment(fit, facts.tokens, memory=(need, facts.room.free))
 
 
 def cost_for_balance(
@@ -110,6 +122,15 @@ def cost_for_balance(
     limits = model.short_calls.limits(module, torch.is_grad_enabled())
     tokens = limits.token_share * found.tokens
     return cost_of_turn(limits.transformer, tokens, shape.samples, nbytes, limits.operators)
+
+
+def is_tiny(model: WatchedModel, module: nn.Module, inputs: Inputs) -> bool:
+    """Returns whether `auto` need not even measure the call, as of a wrapped embedding."""
+    if not model.run.is_auto or model.run.threshold() is not None or model.communicates:
+        return False
+    tokens = max(size.most_tokens for size in sizes_of(inputs, 0).values())
+    weights = model.short_calls.limits(module, torch.is_grad_enabled()).transformer.weights
+    return tokens <= PROMPT_TOKENS and 0 < tokens * weights <= _TINY
 
 
 def _requires_turn(model: WatchedModel) -> bool:
@@ -163,11 +184,10 @@ def _assess_training(
     limits = model.short_calls.limits(module, True)
     device = _device_of(model)
     gradients = watched.missing_gradients(device, model)
-    calls_so_far = sum(map(position_of_call, watched.models()))
     space = Room(
         free=room.free_bytes(device),
         missing_gradients=sum(gradients.values()),
-        calls_left=max(model.short_calls.calls_in_backward - calls_so_far, 1),
+        calls_left=_calls_left(model),
         communicator=_COMMUNICATOR_BYTES if device.type == "cuda" else 0,
         open_sizes=frozenset(model.smaller_groups),
     )
@@ -183,21 +203,36 @@ def _assess_training(
     )
     # With ambiguous inputs, all batches would look equal, and never be balanced.
     if not (nearest.demand and nearest.is_in_reach) or limits.is_ambiguous(shape.sizes):
-        return Assessment(fitting.fit(facts), facts.tokens)
+        return _assessment(fitting.fit(facts), facts)
 
     sizes = range(2, model.run.size() + 1)
     in_turn = (nearest.demand.bytes_of_turn(nearest.tokens, shape.samples, x) for x in sizes)
     whole = _need_of_whole(nearest, shape.samples, facts.can_defer_logits)
     facts = facts._replace(prediction=Prediction(whole, tuple(in_turn)))
     fit = fitting.fit(facts)
-    advice.note_prediction(model, module, facts, fit, nearest.demand, shape.samples)
+    model.short_calls.reasons.add(fit.reason)
+    model.short_calls.note_need(min(whole))
     if fit.reason in (Reason.REQUIRED, Reason.ABOVE_LIMIT):  # whatever the peaks
-        return Assessment(fit, facts.tokens)
+        return _assessment(fit, facts)
     kept = model.reducer.kept_share * gradients[model]
     peaks = _peaks(nearest, shape.samples, fit.defers_logits, model.run.size(), space, kept)
     if not model.weights.why_no_buckets():
         peaks = peaks._replace(later_turn=peaks.first_turn)
-    return Assessment(fit, facts.tokens, peaks)
+    return _assessment(fit, facts)._replace(peaks=peaks)
+
+
+def _calls_left(model: WatchedModel) -> float:
+    """Counts the calls that share the free memory with the present one, and that one too.
+
+    A call of a model that usually needs a tenth as much counts as a tenth. None counts more than 1.
+    """
+    own = model.short_calls.usual_need
+    total = 0.0
+    for other in watched.models():
+        count = model.short_calls.calls_in_backward.get(other, 0) - position_of_call(other)
+        need = other.short_calls.usual_need
+        total += max(count, other is model) * (need / own if 0 < need < own else 1)
+    return total
 
 
 def _peaks(

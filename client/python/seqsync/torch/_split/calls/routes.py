@@ -11,12 +11,16 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import math
+import os
+import sys
 import zlib
 from collections.abc import Callable, Sequence
 
 import torch
 from torch import nn
 
+from seqsync._messages import format_size
 from seqsync._patching import patched
 from seqsync.errors import Error
 from seqsync.torch._core import streams
@@ -63,19 +67,35 @@ def route(called: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> Wrap
     if phases.of_process(Phase.HOLDING, Phase.RETURNED) and model.gathers:
         holding.release("another call")
     with phases.new_call(model) as state:
-        if not _may_take_turns(model):
+        if reason := _why_always_whole(model):
+            _log(state, called, CallRoute.WHOLE, Why(reason))
             state.move_to(Phase.WHOLE)
             return (yield args, kwargs)
         model.run.find_models()
         return (yield from _Route(state, model, called, method, args, kwargs).run())
 
 
-def _may_take_turns(model: WatchedModel) -> bool:
-    """Returns False for a call that always runs whole, such as one that is being traced."""
+def _why_always_whole(model: WatchedModel) -> Reason | None:
     is_rank = offers.are_possible()
-    if not (torch.is_grad_enabled() or is_rank) or rule.is_traced() or not model.is_on():
-        return False
-    return not (model.adapter and model.adapter.is_inside_unsplit)
+    if not (torch.is_grad_enabled() or is_rank):
+        return Reason.NO_OTHER_RANKS
+    if rule.is_traced():
+        return Reason.TRACED
+    if not model.is_on():
+        return Reason.TURNED_OFF
+    return Reason.ASKED_WHOLE if model.adapter and model.adapter.is_inside_unsplit else None
+
+
+def _log(state: CallState, module: nn.Module, route: CallRoute, why: Why) -> None:
+    """Prints the route of a call for SEQSYNC_LOG=debug, before the call can run out of memory."""
+    if os.environ.get("SEQSYNC_LOG") != "debug":
+        return
+    text = f"{source_line()}: {type(module).__name__} {route.value}, since {why}"
+    if state.memory:
+        predicted, free = (format_size(int(x)) if x < math.inf else "unknown" for x in state.memory)
+        text += f"; predicted whole: {predicted}, free: {free}"
+    rank = torch.distributed.get_rank() if torch.distributed.is_initialized() else 0
+    sys.stderr.write(f"seqsync: rank {rank}: {text}\n")
 
 
 def _enter_layer(layer: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
@@ -257,7 +277,9 @@ class _Route:
 
     def _fit(self) -> Fit:
         shape = tokens.Shape.of(self._inputs, 0)
-        return facts.assess(self._model, self._module, self._inputs, shape).fit
+        found = facts.assess(self._model, self._module, self._inputs, shape)
+        self._state.memory = found.memory
+        return found.fit
 
     def _run_whole_if_it_fits(self, heads: Sequence[nn.Linear] = (), place: str = "") -> Wrapping:
         """Runs the call whole. If memory runs out, it is offered again to the other ranks."""
@@ -389,6 +411,7 @@ class _Route:
             call = begin(state, model, self._module, self._method, *self._arguments, self._step)
             if isinstance(call, Whole):
                 return call
+            self._log_plan(call.plan)
             call.is_of_wrapper = self._is_of_wrapper
             result = call.run()
         except NeedsAllBatches as found:
@@ -412,6 +435,14 @@ class _Route:
         is_lasting = state.is_obstacle_lasting or not model.failures.can_restart()
         model.failures.obstacles.add(self._module, obstacle, is_lasting)
         raise obstacle.copy()
+
+    def _log_plan(self, plan: TurnPlan) -> None:
+        reason = self._state.fit_reason
+        assert reason
+        has_turn = self._model.runtime.group.rank % len(plan.sizes) in plan.owners
+        reason = Reason.BALANCE if has_turn and reason.route is CallRoute.WHOLE else reason
+        route = CallRoute.TURN if has_turn else CallRoute.WHOLE
+        _log(self._state, self._module, route, Why(reason))
 
     def _begin_again(self, *failure: object) -> Wrapping:
         """`failure` has the arguments of another batch's error, if there was one."""
@@ -449,6 +480,7 @@ class _Route:
         self._state.has_met_obstacle = False
         if self._watch_inside(obstacle):
             self._whole = note.whole_call(f"{self._name} as a whole", obstacle.why, model)
+            _log(self._state, self._module, CallRoute.LAYERS, obstacle.why)
             explained = model.planned_calls + model.whole_calls
             self._state.move_to(Phase.AS_SCRIPT)
             try:
@@ -494,6 +526,8 @@ class _Route:
     def _explain(self, why: Why, is_offered: bool = False) -> None:
         """Keeps `why` the call runs whole, in case that memory runs out, and warns if it may."""
         model = self._model
+        if self._state.phase is not Phase.AS_SCRIPT:  # which has had its line
+            _log(self._state, self._module, CallRoute.WHOLE, why)
         self._whole = note.whole_call(self._name, why, model, bool(rule.thread.vae_call))
         if why.reason.value.warns and ((self._has_gradients and not is_offered) or self._is_long()):
             # That reason holds for all parts of the model, which share one warning.

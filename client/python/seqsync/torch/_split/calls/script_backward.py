@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -151,9 +152,11 @@ def _count_calls(calls: list[CallInTurns], models: list[WatchedModel]) -> None:
     for model in watched.models():
         model.short_calls.note_kept_caches()
     whole = [x for x in models if calls and x.short_calls.awaiting]
-    count = len(calls) + sum(len(x.short_calls.awaiting) for x in whole)
-    for model in (*whole, *(call.model for call in calls)):
-        model.short_calls.calls_in_backward = max(model.short_calls.calls_in_backward, count)
+    counts = Counter(call.model for call in calls)
+    counts.update({x: len(x.short_calls.awaiting) for x in whole})
+    for model in counts:
+        most = model.short_calls.calls_in_backward
+        most.update({x: max(most.get(x, 0), count) for x, count in counts.items()})
 
 
 def _concerns_turns(models: list[WatchedModel]) -> bool:
@@ -174,7 +177,9 @@ def _postpones_hooks(model: WatchedModel, calls: list[CallInTurns]) -> bool:
         is_wrapped = model.reducer.must_be_called or model.communicates
         is_due = bool(model.weights.hooked) and model.has_several_groups and not is_wrapped
     if is_due:
+        frozen_since = [x for x in model.weights.hooked if not x.weight.requires_grad]
         model.weights.find_hooks()
+        model.weights.hooked += frozen_since  # Other ranks' turns may still reach those.
     return is_due and bool(model.weights.hooked)
 
 

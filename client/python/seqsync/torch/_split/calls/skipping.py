@@ -5,14 +5,15 @@ See Note [Looking ahead] in short/ahead.py.
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Iterator
+
 from torch import nn
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.cost import Cost
 from seqsync.torch._split.calls import facts
-from seqsync.torch._split.decision import agreement
 from seqsync.torch._split.decision.agreement import Summary
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.short.ahead import ExpectedCall
@@ -24,43 +25,43 @@ from seqsync.torch._split.turns import request
 def looking_ahead(
     model: WatchedModel, module: nn.Module, inputs: Inputs, shape: Shape, own: Summary
 ) -> tuple[Summary, list[ExpectedCall]]:
-    """Completes the summary of a trainer's call, and returns it with the `later_calls`."""
-    later = later_calls(model, module, inputs, own.cost) if own.fits_whole else []
+    """Completes the summary of a trainer's call.
+
+    It also returns the next calls that neither need a turn nor would gain from one.
+    """
+    ahead = model.short_calls.ahead
+    ahead.note_flops(own.cost.flops)
+    may_skip = own.fits_whole and not own.will_average  # after which all ranks must meet again
+    later = list(_fitting_calls(model, module, inputs)) if may_skip else []
+    for _, flops in later:
+        ahead.note_flops(flops)
+    ranks = model.runtime.group.size
+    hidden = itertools.takewhile(lambda call: ahead.hides(call[1], ranks), later)
+    calls = [call for call, _ in hidden]
     # A second call in one batch has no measurement until all ranks have made one together.
     is_short = model.short_calls.limits(module, True).over_share(shape, 0, False).usual <= 1
     summary = own._replace(
-        later_batches=model.short_calls.ahead.later_batches,
+        later_batches=ahead.later_batches,
         may_run_alone=own.fits_whole or is_short,
-        later_calls=len(later),
+        is_hidden=ahead.hides(own.cost.flops, ranks),
+        later_calls=len(calls),
     )
-    return summary, later
+    return summary, calls
 
 
-def later_calls(
-    model: WatchedModel, module: nn.Module, inputs: Inputs, cost: Cost
-) -> list[ExpectedCall]:
-    """Returns the next calls that neither need a turn nor would gain from one.
-
-    The `inputs` and the `cost` are those of the present call.
-    """
-    calls, costs = [], []
+def _fitting_calls(
+    model: WatchedModel, module: nn.Module, inputs: Inputs
+) -> Iterator[tuple[ExpectedCall, int]]:
+    """Yields the calls after the one with these `inputs` and their FLOPs, while they fit whole."""
     for later in model.short_calls.ahead.later_inputs(inputs):
         shape = _shape_of(model, later)
         if shape is None:
-            break
+            return
         found = facts.assess(model, module, later, shape, in_trainer=True)
         if not found.fit.is_whole:
-            break
-        calls.append(ExpectedCall(shape, found.fit.defers_logits))
-        costs.append(facts.cost_for_balance(model, module, found, shape))
-    if not any(x.flops for x in costs):
-        return calls
-    if not model.short_calls.has_planner:  # Creating one would be collective.
-        return []
-    batches = model.short_calls.ahead.batches
-    question = agreement.question_of_step(cost, costs, batches, model.runtime.group.size)
-    ranks, *_ = model.short_calls.planner().plan(*question)
-    return calls[: costs.index(max(costs))] if ranks > 1 else calls
+            return
+        cost = facts.cost_for_balance(model, module, found, shape)
+        yield ExpectedCall(shape, found.fit.defers_logits), cost.flops
 
 
 def plan_without_meeting(model: WatchedModel, module: nn.Module, inputs: Inputs) -> TurnPlan:
@@ -70,7 +71,7 @@ def plan_without_meeting(model: WatchedModel, module: nn.Module, inputs: Inputs)
     expected, defers_logits = ahead.skipped
     ahead.end_skipped_call()
     shape = _shape_of(model, inputs) or expected
-    if shape != expected:
+    if not shape.is_within(expected):
         ahead.is_trusted = False
         fit = facts.assess(model, module, inputs, shape, in_trainer=True).fit
         defers_logits = fit.defers_logits or not fit.is_whole

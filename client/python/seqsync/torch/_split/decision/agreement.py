@@ -52,6 +52,7 @@ class Summary(NamedTuple):
     will_average: bool = False  # in its backward pass, since it is outside `no_sync`
     later_batches: int = 0  # of its optimizer step, if a trainer has loaded them
     may_run_alone: bool = False  # It fits or is short, so it needs no partner.
+    is_hidden: bool = False  # The rest of the step evens it out, so it gains nothing from a turn.
     later_calls: int = 0  # that need no meeting. See Note [Looking ahead] in short/ahead.py.
     wait_ns: int = 0  # in the meetings of its last step. It serves only the log.
     peaks: Peaks = Peaks()
@@ -132,7 +133,7 @@ def ranks_without_daemon(summaries: Sequence[Summary], call: CommonCall) -> list
     if why_no_turn_helps(summaries, call.group_size):
         return [1] * len(summaries)
     # Calls without gradients gain too little from turns for balance.
-    may_gain = call.has_gradients and any(x.cost.flops for x in summaries)
+    may_gain = call.has_gradients and any(x.cost.flops and not x.is_hidden for x in summaries)
     if all(x.fits_whole for x in summaries) and not may_gain:
         return [1] * len(summaries)
     return None
@@ -183,15 +184,3 @@ def meetings_to_skip(summaries: Sequence[Summary]) -> int:
     if not all(x.fits_whole for x in summaries):  # Its turn may change the predictions.
         return 0
     return min(x.later_calls for x in summaries) if are_at_one_batch(summaries) else 0
-
-
-def question_of_step(cost: Cost, later: Sequence[Cost], batches: int, group_size: int) -> Question:
-    """Asks whether the longest of a rank's `later` calls gains from a turn for balance.
-
-    Without a meeting, the other ranks would go on with the rest of their `batches`. Those are
-    assumed to be like this rank's other ones, of which the present one has this `cost`.
-    """
-    longest = max(later)
-    mean = (cost.flops + sum(x.flops for x in later) - longest.flops) // len(later)
-    rest = longest._replace(flops=mean * (batches - 1))
-    return Question([longest, *[rest] * (group_size - 1)], [True] * group_size)

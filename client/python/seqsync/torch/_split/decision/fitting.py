@@ -33,7 +33,7 @@ class Room(NamedTuple):
 
     free: float
     missing_gradients: float = 0  # that the next backward pass will create
-    calls_left: int = 1  # before that pass, with this one
+    calls_left: float = 1  # before that pass, with this one. A smaller call counts in part.
     below_training_peak: float = 0  # that a call may add, and stay below the peak of training
     can_repeat: bool = False  # a whole call without gradients, in turns, if memory runs out
     communicator: float = 0  # that NCCL may take for each size of groups
@@ -179,7 +179,7 @@ def _by_threshold(batch: BatchFacts, threshold: int, found: Fit) -> Fit:
     reason = Reason.BELOW_LIMIT if batch.tokens <= threshold else Reason.ABOVE_LIMIT
     if not (batch.is_auto and threshold):
         return Fit(reason)
-    # The limit from the log counts on deferred logits, which only a long enough turn can find.
+    # A limit may count on deferred logits, which only a long enough turn can find.
     if batch.has_gradients and batch.is_new:
         return found if found.reason is Reason.TIGHT else Fit(Reason.UNMEASURED)
     defers = batch.can_defer_logits and (found.defers_logits or not found.is_whole)

@@ -32,6 +32,11 @@ _ON_ALL_RANKS = "Make this call on all ranks."
 
 @enum.unique
 class Reason(enum.Enum):
+    # calls/routes.py
+    TURNED_OFF = _Entry(WHOLE, "the job has one rank, or the script splits the model itself")
+    ASKED_WHOLE = _Entry(WHOLE, "it is inside seqsync.torch.unsplit")
+    TRACED = _Entry(WHOLE, "it is being traced, for a compiler or as a CUDA graph")
+
     # joining.py, for any call
     IN_TRANSFORM = _Entry(
         WHOLE, "it is inside a forward-mode derivative or a transform of torch.func", True
@@ -105,7 +110,8 @@ class Reason(enum.Enum):
     TOO_LARGE = _Entry(TURN, "it is predicted to need more than that memory")
 
     # agreement.py
-    NO_LONG_INPUT = _Entry(WHOLE, "it has no long input")
+    NO_LONG_INPUT = _Entry(WHOLE, "it has no long input, or is a tiny layer")
+    BALANCE = _Entry(TURN, "it fits, but its group has turns, or would wait too long for it")
     OTHER_RANK = _Entry(LAYERS, "the call of another rank cannot take turns", True)
     DIFFERENT_CALLS = _Entry(
         LAYERS,

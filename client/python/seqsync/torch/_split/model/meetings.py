@@ -60,9 +60,8 @@ class Meetings:
         """Offers a call of `module` to the ranks that would meet for it. See `offers.offer`."""
         self.offered.add(module)
         job = type(self._model.module).__name__
-        if (
-            adapter := self._model.adapter
-        ):  # As for training calls, no average may lie between them.
+        if adapter := self._model.adapter:
+            # As with training calls, two offers do not match across an average.
             job = f"{self._model.runtime.jobs.name} {adapter.reads.has_averaged}"
         kind = f"{job} {self._model.name_of(module)} {module.training} {torch.is_grad_enabled()}"
         needs_all_groups = self._model.adapter is None or self._model.communicates

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import math
+from collections.abc import Sequence
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -12,17 +14,10 @@ from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.wrapped import WrappedModel
 from seqsync.torch._split.short.ahead import Ahead
 from seqsync.torch._split.short.awaiting import AwaitingCalls
-from seqsync.torch._split.short.limits import Limits, Nearest
+from seqsync.torch._split.short.limits import Limits
+from seqsync.torch._split.short.measured import Measured
 from seqsync.torch._split.short.planner import Planner
 from seqsync.torch._split.short.tokens import Sizes
-
-
-class FoundLimit(NamedTuple):
-    """Says how many tokens of the named module fit whole, in so many bytes."""
-
-    tokens: int
-    nbytes: int
-    name: str
 
 
 class ShortCalls:
@@ -31,9 +26,12 @@ class ShortCalls:
     def __init__(self, model: WrappedModel) -> None:
         self._model = model
         self.input_sizes: Sizes = {}  # of the latest call that has got a plan
-        self.calls_in_backward = 1  # the most, of any models, in a backward pass through this one
-        self.own_turn = Nearest()  # the latest that trains, with its own tokens
-        self.found_limits: dict[nn.Module, FoundLimit] = {}  # see calls/advice.py
+        # The most calls that each model has had in a backward pass through this one
+        self.calls_in_backward: WeakKeyDictionary[WrappedModel, int] = WeakKeyDictionary()
+        self.usual_need = 0.0  # in bytes, or 0 before a prediction
+        self._predictions = 0
+        # For this rank's latest turn that trains: the measured ones of its kind, and its tokens
+        self.own_turn: tuple[Sequence[Measured], float] = (), math.inf
         self.reasons: set[Reason] = set()  # for the routes of its predicted training calls
         self.has_needed_turn = False  # for memory or balance, and not only to be measured
         self.training_peak = 0  # of the allocator of its GPU, in bytes
@@ -56,11 +54,20 @@ class ShortCalls:
 
     def add_loss(self, footprint: Footprint, nbytes: float) -> None:
         """Notes what the script's loss has saved after this rank's turn with that `footprint`."""
-        demand, tokens, *_ = self.own_turn
-        # The script saves the logits of a short turn, which a longer one defers.
-        if demand and bool(demand.footprint.losses) == bool(footprint.losses):
-            demand.script = nbytes * demand.tokens / tokens
-            demand.has_whole_logits |= any(x.computed for x in footprint.losses)
+        of_kind, tokens = self.own_turn
+        # Only its owner sees the loss of a turn, but any rank's turn may give the lowest bound.
+        for demand in (x.demand for x in of_kind):
+            if demand is None or (demand.script and demand.tokens != tokens):
+                continue
+            # The script saves the logits of a short turn, which a longer one defers.
+            if bool(demand.footprint.losses) == bool(footprint.losses):
+                demand.script = nbytes * demand.tokens / tokens
+                demand.has_whole_logits |= any(x.computed for x in footprint.losses)
+
+    def note_need(self, nbytes: float) -> None:
+        """Adds a training call's predicted memory to `usual_need`, which is their mean."""
+        self._predictions += 1
+        self.usual_need += (nbytes - self.usual_need) / self._predictions
 
     def note_kept_caches(self) -> None:
         """Precedes a backward pass, whose peak a KV cache raises if the script still has it."""
@@ -71,10 +78,6 @@ class ShortCalls:
         """Follows a backward pass in turns, since the script may reset the allocator's peak."""
         if device.type == "cuda":
             self.training_peak = max(self.training_peak, torch.cuda.max_memory_allocated(device))
-
-    @property
-    def has_planner(self) -> bool:
-        return self._model.is_in_step in self._planners
 
     def planner(self) -> Planner:
         """Returns the planner for the ranks that meet. It is collective the first time."""

@@ -101,7 +101,8 @@ class TrainedWeights:
             self.local_gradients.report_cost(f"the communication hook {hook}")
             return True
         is_averaged = self._model.communicates or self._model.reducer.will_average()
-        return self.local_gradients.must_be_own and not is_averaged
+        may_be_used = self.local_gradients.must_be_own or self._model.reducer.is_in_join
+        return may_be_used and not is_averaged
 
 
 def grad_of(weight: Tensor) -> object:

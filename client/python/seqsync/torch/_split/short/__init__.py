@@ -2,6 +2,7 @@
 
     tokens.py     how many tokens a call will have, from the shapes of its inputs
     demand.py     how much memory they need
+    measured.py   which measured turn bounds that best
     limits.py     what the turns so far have shown of both
     clips.py      how much a video VAE needs
     room.py       how much is free

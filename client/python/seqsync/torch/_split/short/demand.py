@@ -98,6 +98,12 @@ class Demand:
     script: float = 0  # that the script's code after the call saves
     has_whole_logits: bool = False  # the script's loss cannot take them in blocks
 
+    @property
+    def activations(self) -> float:
+        """Has all bytes that the forward pass creates in one process, if it computes its logits."""
+        logits = sum(loss.elements for loss in self.footprint.losses)
+        return self.footprint.whole.created + LOGIT_BYTES * logits
+
     def growth(self, tokens: float, samples: int) -> float:
         """Returns the most that the activations of a call may be, over those of the turn."""
         return tokens / self.tokens * self.lengthening(tokens, samples)
@@ -114,7 +120,7 @@ class Demand:
     ) -> float:
         """Returns the peak of a whole call, above the memory in use before it.
 
-        It counts a dense mask wherever padding would need one, since no shape shows padding.
+        It counts a dense mask if the inputs could have padding, since no shape shows that.
         The result includes the `gradients` that its backward pass creates.
         """
         whole, growth = self.footprint.whole, self.growth(tokens, samples)

@@ -7,13 +7,11 @@ share, and so needs no more memory than the first.
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import math
 import weakref
 from collections import deque
-from collections.abc import Hashable, Iterable, Iterator
-from typing import NamedTuple
+from collections.abc import Hashable, Iterator, Sequence
 
 from torch import nn
 
@@ -33,32 +31,14 @@ from seqsync.torch._split.short.demand import (
     Demand,
     WeightBytes,
 )
-from seqsync.torch._split.short.tokens import Shape, Sizes, TokenCounts
+from seqsync.torch._split.short.measured import Measured, Nearest, nearest_of
+from seqsync.torch._split.short.tokens import Shape, Sizes, TokenCounts, has_counted_prompt
 
 _POSITIONS = 8  # later calls before one backward pass count as the last of these
-_LONGER = 1.25  # times the size of a measured turn, from which on another one is measured
-_REACH = 4  # likewise, up to which memory is predicted
-_LOOSE = 2  # times a call's tokens, from which on a bound is worth replacing
 _KINDS_KEPT = 64
-_TURNS_KEPT = 8  # of a kind, such as the longest clip and the one with the largest frames
+_TURNS_KEPT = 64  # of a kind, such as the longest clip and the one with the largest frames
 
 _events = itertools.count(1)  # orders the first calls and the turns of all modules
-
-
-@dataclasses.dataclass
-class _Measured:
-    shape: Shape
-    tokens: float
-    demand: Demand | None = None  # unless that turn has hidden its memory
-
-
-class Nearest(NamedTuple):
-    """Compares a call with the measured turn that is most like it."""
-
-    demand: Demand | None = None
-    tokens: float = math.inf  # of a call that is like that turn, and in no part smaller
-    is_in_reach: bool = False
-    is_worth_measuring: bool = True
 
 
 class Limits:
@@ -79,7 +59,7 @@ class Limits:
         self.trained_weights = 0  # their number in the latest measured turn
         self.caches: weakref.WeakSet[object] = weakref.WeakSet()  # in the outputs of its turns
         self.keeps_cache = False  # the script has had one of them during a backward pass
-        self._kinds: dict[Hashable, deque[_Measured]] = {}
+        self._kinds: dict[Hashable, deque[Measured]] = {}
         self._counts = TokenCounts()
         self._shares = [0.0] * (_POSITIONS + 1)  # in tokens, of the largest calls
         self._head: tuple[int, int] | None = None  # the classes and the width of deferred logits
@@ -90,9 +70,15 @@ class Limits:
         self._latest_turn = 0
 
     def add(
-        self, sizes: Sizes, call: SplitCall, position: int, may_skip_padding: bool, ranks: int
+        self,
+        kind: Hashable,
+        shape: Shape,
+        call: SplitCall,
+        position: int,
+        may_skip_padding: bool,
+        ranks: int,
     ) -> None:
-        """Notes the tokens of a split `call` and its `sizes`. The largest group has `ranks`."""
+        """Notes the tokens of a split `call` and its `shape`. The largest group has `ranks`."""
         self._latest_turn = next(_events)
         self.operators = max(self.operators, call.operators)
         attended = max(call.attended_tokens, default=0)
@@ -100,7 +86,9 @@ class Limits:
         # may be a small part of the call, such as a detector's queries.
         are_unknown = call.has_split_pixels and attended <= call.group.size
         first = 0 if are_unknown else call.first_tokens
-        self._counts.add(sizes, first, call.attended_tokens, call.group.size)
+        is_exact = attended > call.group.size and not call.has_skipped_padding
+        if not (is_exact and has_counted_prompt(shape.sizes, first, attended)):
+            self._counts.add(shape.sizes, first, call.attended_tokens, call.group.size)
         if first and call.group.size == ranks and not call.has_skipped_padding:
             computed = call.flops.total() / (2 * max(self.transformer.weights, 1))
             self.token_share = min(max(attended, computed) / first, 1) or 1
@@ -116,37 +104,31 @@ class Limits:
             self._attention = AttentionBytes(*map(max, self._attention, layer))
             self._pair_cost = max(self._pair_cost, layer.of_pair / (FEATURE_BYTES * width))
         self._is_compiled |= bool(call.graphs)
-        for demand in self.demands():  # This turn may show that they had fewer than it seemed.
-            demand.tokens = min(demand.tokens, self.predict(demand.shape.sizes))
+        for turn in self.turns_of(kind, shape):
+            turn.note_tokens(shape, self.tokens_of(shape.sizes, call))
+
+    def tokens_of(self, sizes: Sizes, call: SplitCall) -> float:
+        """Returns the tokens of a split `call`, or a prediction if its attention hides them."""
+        if max(call.attended_tokens, default=0) > call.group.size:
+            return max(call.first_tokens, *call.attended_tokens)
+        return self.predict(sizes)
+
+    def turns_of(self, kind: Hashable, shape: Shape) -> Sequence[Measured]:
+        return self._kinds.get((kind, shape.flags), ())
 
     def demands(self) -> list[Demand]:
         return [x.demand for turns in self._kinds.values() for x in turns if x.demand]
 
     def nearest(self, kind: Hashable, shape: Shape, tokens: float) -> Nearest:
         """Finds the measured turn that gives the lowest bound for a call of so many `tokens`."""
-        turns = self._kinds.get((kind, shape.flags))
-        if turns is not None and math.isinf(tokens):  # No further measurement would predict it.
-            return Nearest(is_in_reach=True, is_worth_measuring=False)
-        return self._nearest_of(turns or (), shape, tokens)
+        if (kind, shape.flags) in self._kinds and math.isinf(tokens):
+            return Nearest(None, tokens, True, False, False)  # No further turn would predict it.
+        return nearest_of(self.turns_of(kind, shape), shape, tokens)
 
     def nearest_of_each_kind(self, shape: Shape, tokens: float) -> list[Nearest]:
         """It leaves out a kind that lacks one of the call's inputs."""
-        found = (self._nearest_of(turns, shape, tokens) for turns in self._kinds.values())
-        return [x for x in found if x.demand and math.isfinite(x.tokens)]
-
-    def _nearest_of(self, turns: Iterable[_Measured], shape: Shape, tokens: float) -> Nearest:
-        nearest, lowest = Nearest(), math.inf
-        for turn in sorted(turns, key=lambda x: x.tokens):
-            demand = turn.demand
-            measured = demand.tokens if demand else turn.tokens
-            equivalent = max(tokens, shape.growth_over(turn.shape) * measured)
-            length = demand.lengthening(equivalent, shape.samples) if demand else 1
-            if equivalent * length <= lowest:
-                lowest = equivalent * length
-                growth = max(equivalent / measured, length)
-                is_unlike = growth > _LONGER or equivalent > _LOOSE * tokens
-                nearest = Nearest(demand, equivalent, growth <= _REACH, is_unlike)
-        return nearest
+        found = (nearest_of(turns, shape, tokens) for turns in self._kinds.values())
+        return [x for x in found if x.demand and math.isfinite(tokens)]
 
     def add_memory(self, kind: Hashable, shape: Shape, call: RecordedCall, allocated: int) -> bool:
         """Follows `add` for a turn that was worth measuring, and has kept `allocated` bytes.
@@ -158,12 +140,17 @@ class Limits:
         if len(self._kinds) > _KINDS_KEPT:
             del self._kinds[next(iter(self._kinds))]
         earlier = turns[-1].demand if turns else None
-        tokens = self.predict(shape.sizes)
-        if math.isinf(tokens):
+        if math.isinf(self.predict(shape.sizes)):
             return False
+        tokens = self.tokens_of(shape.sizes, call)
         footprint = call.footprint
         demand = self._demand_of(call, footprint, shape, allocated) if footprint else None
-        turns.append(_Measured(shape, tokens, demand))
+        new = Measured(shape, tokens, demand)
+        for turn in turns:
+            new.find_counters(turn)
+        for turn in turns:
+            new.note_tokens(turn.shape, turn.tokens)
+        turns.append(new)
         if demand and earlier and len(earlier.footprint.losses) == len(demand.footprint.losses):
             demand.script = earlier.script * demand.tokens / earlier.tokens
             demand.has_whole_logits = earlier.has_whole_logits
@@ -172,9 +159,7 @@ class Limits:
     def _demand_of(
         self, call: RecordedCall, footprint: Footprint, shape: Shape, allocated: int
     ) -> Demand:
-        tokens = self.predict(shape.sizes)
-        if max(call.attended_tokens, default=0) > call.group.size:
-            tokens = min(tokens, max(call.first_tokens, *call.attended_tokens))
+        tokens = self.tokens_of(shape.sizes, call)
         whole = footprint.whole
         if call.graphs:  # whose inner tensors nothing has seen
             hidden = tokens * self.transformer.width * FEATURE_BYTES / 4
@@ -278,7 +263,7 @@ def _bytes_of_attention(call: SplitCall) -> Iterator[tuple[int, AttentionBytes]]
         runtime.jobs.has_unfused_attention if is_on_gpu else runtime.dropout.has_other_masks
     )
     for layer in runtime.jobs.layers:
-        of_pair = MASK_BYTES if "sdpa" in kernels else 0
+        of_pair = MASK_BYTES if "sdpa" in kernels and call.needless_masks != {True} else 0
         if is_unfused or "eager" in kernels:
             of_pair = MASK_BYTES + SCORE_BYTES * layer.heads
         of_token = layer.heads * (layer.dim + layer.value_dim) * layer.dtype.itemsize

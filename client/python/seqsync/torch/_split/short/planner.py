@@ -16,7 +16,7 @@ from seqsync.torch._models.cost import AssumedTransformer, Cost, cost_of
 # What a turn adds on the host to a split call: in all, and for a counted operator in all passes.
 # Neither grows with the group. Long kernels hide a part, but such calls gain from a turn anyway.
 _TURN_NS = 10_000_000
-_OPERATOR_NS = 2_800_000
+_OPERATOR_NS = 4_200_000
 _SHARDED_OPERATOR_NS = 200_000  # likewise, for any operator on a sharded tensor
 
 

@@ -51,25 +51,38 @@ class Shape(NamedTuple):
     sizes: Sizes
     samples: int  # the fewest that the shapes allow, with which attention has the most work
     integers: dict[str, int]  # the positive ones, such as `logits_to_keep`
+    axes: frozenset[int]  # the lengths of all axes of its tensors
     flags: frozenset[tuple[str, bool]]  # which are given, and which are off; both may choose layers
 
     @classmethod
     def of(cls, inputs: Inputs, pickled_bytes: int) -> Shape:
-        samples = min((len(x) for x in tensors_of(inputs).values() if x.ndim > 1), default=1)
+        shapes = [x.shape for x in tensors_of(inputs).values()]
+        samples = min((shape[0] for shape in shapes if len(shape) > 1), default=1)
+        axes = frozenset(length for shape in shapes for length in shape)
         integers = {name: x for name, x in inputs.items() if type(x) is int and x > 0}
         given = {name: x for name, x in inputs.items() if x is not None}
         flags = frozenset((name, isinstance(x, int) and x <= 0) for name, x in given.items())
-        return cls(sizes_of(inputs, pickled_bytes), samples or 1, integers, flags)
+        return cls(sizes_of(inputs, pickled_bytes), samples or 1, integers, axes, flags)
 
-    def growth_over(self, earlier: Shape) -> float:
-        """Returns the largest ratio of a long input or an integer, with which memory may grow.
+    def ratios_to(self, earlier: Shape) -> list[float]:
+        """Returns the growth of each tensor but the tiny ones. Memory may grow with any of them."""
+        return [
+            size.elements / earlier.sizes[name].elements if name in earlier.sizes else math.inf
+            for name, size in self.sizes.items()
+            if size.elements >= MIN_TOKENS and not _is_small_pickle(name, size)
+        ]
 
-        A long text beside a short video has few tokens, and may still need the most memory.
-        """
-        new = {name: x.elements for name, x in self.sizes.items() if x.rows > PROMPT_TOKENS}
-        old = {name: x.elements for name, x in earlier.sizes.items()} | earlier.integers
-        sizes = (new | self.integers).items()
-        return max((x / old[name] if name in old else math.inf for name, x in sizes), default=0)
+    def ratio_of(self, integer: str, earlier: Shape) -> float:
+        """Returns the growth of an integer, which may be the length of each sample."""
+        old = earlier.integers.get(integer, 0) * earlier.samples
+        return self.integers[integer] * self.samples / old if old else math.inf
+
+    def is_within(self, other: Shape) -> bool:
+        """Returns whether this call is of the `other` one's kind, and is larger in nothing."""
+        ratios = *self.ratios_to(other), *(self.ratio_of(x, other) for x in self.integers)
+        return (self.flags, self.samples) == (other.flags, other.samples) and max(
+            ratios, default=1
+        ) <= 1
 
 
 def is_longer_than_prompt(inputs: Inputs) -> bool:
@@ -95,6 +108,12 @@ def _size_of(x: Tensor) -> InputSize:
 def _is_small_pickle(name: str, size: InputSize) -> bool:
     """Beside an input that explains the tokens, it means only that the sample is very short."""
     return name == _PICKLE and size.elements <= _LARGE_PICKLE
+
+
+def has_counted_prompt(sizes: Sizes, tokens: int, attended: int) -> bool:
+    """Returns whether the counted `tokens` are a prompt's, since an image beside it has fewer."""
+    embedded = [x for x in sizes.values() if x.elements > x.rows and x.most_tokens >= attended]
+    return attended < tokens and len(embedded) > 1 and any(x.rows == tokens for x in embedded)
 
 
 @dataclasses.dataclass

@@ -25,6 +25,7 @@ import dataclasses
 import functools
 import itertools
 import math
+import operator
 import zlib
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -76,20 +77,18 @@ class _Entry(NamedTuple):
     place: str  # for a message
     text: str  # the operator, with its integers and shapes
     scalars: list[float]
-    checksums: list[int]  # of its tensors of integers and flags
-    floats: list[np.ndarray]  # a summary of each other tensor
+    summaries: list[np.ndarray | int]  # of its tensors; a checksum for integers and flags
     is_result: bool
     nodes: Sequence[LoggedNode]  # of a compiled function
     skipped_axes: list[tuple[int, ...]]  # of each tensor, which is large and expanded along them
 
-    def beside(self, other: _Entry) -> _Entry:
-        """Returns this entry without its tensors, if their summaries are of other parts.
+    @property
+    def checksums(self) -> list[int]:
+        return [x for x in self.summaries if isinstance(x, int)]
 
-        An owner may compute with its expanded tensor, and the other ranks with a dense copy.
-        """
-        if self.skipped_axes == other.skipped_axes:
-            return self
-        return self._replace(checksums=[], floats=[])
+    @property
+    def floats(self) -> list[np.ndarray]:
+        return [x for x in self.summaries if not isinstance(x, int)]
 
     def is_near(self, other: _Entry, limit: float, least_norm: float = 0) -> bool:
         """Returns whether both have the same text, and their floats differ by at most `limit`."""
@@ -175,7 +174,7 @@ class Operands:
                 return str((mine or theirs).place)
             if node := _faulty_node(mine.nodes, theirs.nodes):
                 return f"{node.name} at {node.line}" if node.line else str(mine.place)
-            mine, theirs = mine.beside(theirs), theirs.beside(mine)
+            mine, theirs = _comparable(mine, theirs)
             has_same_indices = mine.checksums == theirs.checksums
             if has_same_indices and mine.is_near(theirs, 0):
                 continue
@@ -194,7 +193,7 @@ class Operands:
         limit = (_OUTPUT_LIMITS if is_repeat or has_diverged else _OPERAND_LIMITS)[self._precision]
         may_have_flipped = has_diverged or (is_repeat and arithmetic.trains_on_choices)
         widest = _LIMIT_AFTER_CHOICES if may_have_flipped else limit
-        mine, theirs = self._record.trained_outputs, other.trained_outputs
+        mine, theirs = _comparable(self._record.trained_outputs, other.trained_outputs)
         if not mine.is_near(theirs, widest, self._least_norm):
             return mine.place
         if not mine.is_near(theirs, _OUTPUT_LIMITS["16 bits"]):
@@ -209,7 +208,7 @@ class Operands:
         has_noise = has_diverged or not mine.is_near(theirs, 0)
         if has_noise or arithmetic.has_choices or arithmetic.is_compiled:
             return None
-        mine, theirs = self._record.other_outputs, other.other_outputs
+        mine, theirs = _comparable(self._record.other_outputs, other.other_outputs)
         if mine.checksums == theirs.checksums and mine.is_near(theirs, limit, self._least_norm):
             return None
         return mine.place
@@ -222,7 +221,7 @@ class Operands:
         )
         if len(mine) != len(theirs):
             return False
-        pairs = [(x.beside(y), y.beside(x)) for x, y in zip(mine, theirs, strict=True)]
+        pairs = list(map(_comparable, mine, theirs))
         if any(_faulty_node(x.nodes, y.nodes) for x, y in pairs):
             return False
         return all(x.checksums == y.checksums and x.is_near(y, limit) for x, y in pairs)
@@ -257,17 +256,27 @@ class Operands:
         return _Record(earlier + operators, trained_outputs, other_outputs)
 
     def _with_values(self, logged: LoggedOperator) -> _Entry:
-        values = [self._values[i] for i in logged.tensors]
         return _Entry(
             place=f"{logged.name} at {logged.file}:{logged.line}",
             text=repr((logged.name, [float if type(x) is float else x for x in logged.numbers])),
             scalars=[x for x in logged.numbers if type(x) is float],
-            checksums=[x for x in values if isinstance(x, int)],
-            floats=[x for x in values if not isinstance(x, int)],
+            summaries=[self._values[i] for i in logged.tensors],
             is_result=logged.is_result,
             nodes=logged.graph.nodes,
             skipped_axes=[self._log.skipped_axes[i] for i in logged.tensors],
         )
+
+
+def _comparable(x: _Entry, y: _Entry) -> tuple[_Entry, _Entry]:
+    """Returns both entries without the tensors whose summaries cover different parts.
+
+    An owner may compute with its expanded tensor, and the other ranks with a dense copy.
+    """
+    are_alike = list(map(operator.eq, x.skipped_axes, y.skipped_axes))
+    return (
+        x._replace(summaries=list(itertools.compress(x.summaries, are_alike))),
+        y._replace(summaries=list(itertools.compress(y.summaries, are_alike))),
+    )
 
 
 def _faulty_node(mine: Sequence[LoggedNode], theirs: Sequence[LoggedNode]) -> LoggedNode | None:

@@ -117,6 +117,7 @@ class Reach:
         self._packages: set[str] = set()  # that define its modules
         self._tables: dict[int, tuple[str, Names, set[str]]] = {}  # by the id of their owner
         self._names: set[str] = set()  # that the code found so far reads as attributes
+        self._variables: set[str] = set()  # likewise, as global variables
         self._names_in_calls: set[str] = set()  # the same, without those of constructors
         self._pending: deque[tuple[str, Any, int]] = deque()
         self._objects_left = _OBJECTS_MAX
@@ -176,6 +177,11 @@ class Reach:
         if place:
             self.places.setdefault(self._paths_of_large[id(x)], []).append(place)
         return True
+
+    @property
+    def names(self) -> set[str]:
+        """Has the attributes and global variables that the script's code which was found names."""
+        return self._names | self._variables
 
     def names_any(self, *attributes: str) -> bool:
         """Returns whether the script's code that was found names one of these `attributes`."""
@@ -397,6 +403,7 @@ class Reach:
             self._push(path, enumerate(filter(callable, values)), 0)
             return
         self._names |= attributes
+        self._variables |= variables
         if function.__name__ != "__init__":
             self._names_in_calls |= attributes
         if variables and vars(sys.modules.get(home, sys)) is function.__globals__:

@@ -17,7 +17,7 @@ import functools
 import pickle
 import weakref
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -60,6 +60,7 @@ class Lent(NamedTuple):
 
     values: dict[str, dict[Any, Any]]  # by the path of their table, and their key
     keys: dict[str, list[Any]]  # all that those tables have
+    names: set[str]  # that its code uses
     generators: View
     with_graph: list[tuple[str, Any]]  # those that need a gradient or are lazy, by table and key
     owner: int
@@ -186,7 +187,9 @@ class SavedState:
         keys = {path: list(filter(_is_name, self._snapshot.saved[path])) for path in values}
         generators = {path: state for path, state in generators.items() if path in places}
         self._let_go_of(with_graph)
-        return Lent(values, keys, generators, with_graph, group.rank)
+        return Lent(
+            values, keys, reach.names if values else set(), generators, with_graph, group.rank
+        )
 
     def _descriptions(self, data: dict[tuple[str, Any], Any]) -> dict[tuple[str, Any], str]:
         """Returns a text for each mutable value, by which the ranks compare it.
@@ -232,11 +235,13 @@ class SavedState:
         if not is_own:
             view = {path: x for path, x in lent.generators.items() if path in self._snapshot.saved}
         new_objects: View = {}
+        of_own_hooks = self._reach.names - lent.names  # which only this rank has, and still runs
         for path, values in lent.values.items():
             if path not in self._snapshot.containers:
                 continue
+            self._follow_names(path, values.keys())
             table = view[path] = dict(self._snapshot.saved[path])
-            for key in set(self._own_keys(path)).difference(lent.keys[path]):
+            for key in set(self._own_keys(path)).difference(lent.keys[path], of_own_hooks):
                 table.pop(key, None)
             for key, value in values.items():
                 if (path, key) in left_alone or (is_own and (path, key) not in lent.with_graph):
@@ -253,6 +258,14 @@ class SavedState:
             if path in self._snapshot.containers and (path, key) not in left_alone:
                 view.setdefault(path, dict(self._snapshot.saved[path]))[key] = x
         return view | large_view, new_objects | in_large
+
+    def _follow_names(self, path: str, lent: Set[str]) -> None:
+        """Saves the variables that only the owner's code names, so that their lending is undone."""
+        table = self._snapshot.containers[path]
+        if type(table) is contents.Names and table.names is not None:
+            new = sorted(lent - set(table.names))
+            table.names = [*table.names, *new]
+            self._snapshot.saved[path] |= contents.Names(table.owner, new).read()
 
     def _own_keys(self, path: str) -> list[Any]:
         """Returns the keys of a table whose values could have been sent."""

@@ -126,7 +126,7 @@ class Passes:
     ) -> None:
         self._state = state
         self._model = model
-        self._sums_on_owner = sums_on_owner  # see local_gradients.py
+        self.sums_on_owner = sums_on_owner  # see local_gradients.py
         self._request = request
         self._runtime = request.runtime
         self._group = request.runtime.group
@@ -246,7 +246,7 @@ class Passes:
         shape = Shape.of(inputs, len(arguments.data))
         earlier = weakref.ref(adapter.latest) if adapter.latest else lambda: None
         learning = request.options.learning
-        is_measured = learning is not None and learning.nearest(shape).is_worth_measuring
+        is_measured = learning is not None and learning.measures(shape, self._model.run.is_auto)
         allocated = room.allocator_bytes(request.stream_device, "allocated") if is_measured else 0
         self._peak = None
         trains_on_gpu = request.has_gradients and request.stream_device.type == "cuda"
@@ -280,7 +280,8 @@ class Passes:
         request = self._request
         limits = learning.limits
         ranks = self._model.runtime.group.size
-        limits.add(shape.sizes, call, learning.position, not request.options.needs_padding, ranks)
+        may_skip_padding = not request.options.needs_padding
+        limits.add(learning.kind, shape, call, learning.position, may_skip_padding, ranks)
         if self._peak:
             self._peak.after_forward(call)
         if allocated is not None:
@@ -292,8 +293,8 @@ class Passes:
                     "batches; set SEQSYNC_SPLIT_ABOVE to the tokens that fit one rank"
                 )
         if self.is_own and request.has_gradients:
-            own_turn = learning.nearest(shape)._replace(tokens=limits.predict(shape.sizes))
-            self._model.short_calls.own_turn = own_turn
+            of_kind = limits.turns_of(learning.kind, shape)
+            self._model.short_calls.own_turn = of_kind, limits.tokens_of(shape.sizes, call)
 
     def _forward(self) -> ForwardResult:
         """Calls the model with the owner's arguments and state, and keeps the graph."""
@@ -695,7 +696,7 @@ class Passes:
         return shared, script
 
     def _keeping_gradients(self) -> contextlib.AbstractContextManager[None]:
-        if not self._sums_on_owner:
+        if not self.sums_on_owner:
             return contextlib.nullcontext()
         return local_gradients.summed_on_owner(self._group, self.is_own, self.reached_weights)
 
@@ -750,10 +751,10 @@ class Passes:
     ) -> None:
         if only is None:
             reducer = self._model.reducer
-            is_last &= not self._sums_on_owner
+            is_last &= not self.sums_on_owner
             if is_last:  # a rank that waits for the average would not join the turn's collectives
                 is_last = all(flag for (flag,) in self._group.numbers(reducer.can_end_in(loss)))
-            uses_buckets = not (is_last or self._sums_on_owner or reducer.why_no_buckets())
+            uses_buckets = not (is_last or self.sums_on_owner or reducer.why_no_buckets())
             with reducer.filling_buckets() if uses_buckets else contextlib.nullcontext():
                 reducer.backward(loss, is_last)
             return

@@ -106,6 +106,7 @@ class CallInTurns:
         self._is_alone = not plan.sizes  # its further passes need no other rank
         self.is_optional = state.offer is not None and not model.communicates  # for those ranks
         self._masks_before = request.runtime.dropout.other_masks
+        self._has_had_backward = False
         self._has_other_masks = False  # known once the call has returned
         self._follow(plan)
         self._unstarted = self._turns.copy()
@@ -188,7 +189,8 @@ class CallInTurns:
         """Serves the turns that precede this rank's loss, and returns the result of its call."""
         # A planned step would come too late for an encoder that runs before the first attention.
         nbytes = max((nbytes for _, nbytes in self.plan.sizes), default=0)
-        self.model.largest_turn.prepare_for(nbytes // self._request.runtime.group.size)
+        shard = nbytes // self._request.runtime.group.size
+        self.model.largest_turn.prepare_for(shard, follows_whole_calls=self.model.run.is_auto)
         if self._request.has_gradients:
             self.model.weights.kept_gradients = None
         with other_draws.diverted():
@@ -520,6 +522,9 @@ class CallInTurns:
         if self.state.phase is not Phase.HOLDING and phases.of_process(Phase.HOLDING):
             holding.release("the backward pass of another call")
         wish.unfinished.discard(self)
+        if self._has_had_backward and self.model.reducer.averages_once:
+            self._keep_own_gradients()
+        self._has_had_backward = True
         if self.is_of_wrapper and (scale := self.model.reducer.scale()) != 1:
             grads = [None if grad is None else grad * scale for grad in grads]
         only = None if wish.weights is None else list(wish.weights)
@@ -540,6 +545,12 @@ class CallInTurns:
             self._request.argument_objects = {}
         input_grads, self._input_grads = self._input_grads, []
         return input_grads
+
+    def _keep_own_gradients(self) -> None:
+        """Precedes a further backward pass through a retained graph, which gets no average."""
+        self.sums_on_owner = True
+        for turn in self._turns:
+            turn.sums_on_owner = turn.is_split
 
     def _serve_all(self, grads: Grads, only: list[int] | None, is_last: bool) -> None:
         """Goes on with the relay while every owner brings its gradients, and replays the rest."""

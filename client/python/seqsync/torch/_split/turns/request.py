@@ -28,7 +28,7 @@ from seqsync.torch._split.backward.reducers import FsdpOptions
 from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import OfferTerms
-from seqsync.torch._split.short.limits import Limits, Nearest
+from seqsync.torch._split.short.limits import Limits
 from seqsync.torch._split.short.tokens import Shape
 from seqsync.torch._split.state import present
 from seqsync.torch._split.state.frozen import FrozenWeights
@@ -102,8 +102,10 @@ class Learning(NamedTuple):
     kind: object
     position: int
 
-    def nearest(self, shape: Shape) -> Nearest:
-        return self.limits.nearest(self.kind, shape, self.limits.predict(shape.sizes))
+    def measures(self, shape: Shape, is_auto: bool) -> bool:
+        """Returns whether a turn with this `shape` counts its memory, which takes the host time."""
+        nearest = self.limits.nearest(self.kind, shape, self.limits.predict(shape.sizes))
+        return nearest.is_beyond if is_auto else nearest.is_worth_measuring
 
 
 class CallOptions(NamedTuple):
