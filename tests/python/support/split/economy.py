@@ -33,7 +33,6 @@ from support.split.variable import set_variable
 
 STEPS, WARM_UP = 40, 10
 SETTINGS = "roomy", "tight"
-VARIANTS = "FSDP2", "checkpoints", "LoRA", "unequal", "validation"
 ENVIRONMENT = mock_gpu.settings(without_values=True, longest_index=40_000) | {
     "PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"  # as the README advises
 }
@@ -124,7 +123,7 @@ class Counts(NamedTuple):
 
 class Case(NamedTuple):
     family: str
-    variant: str = ""
+    variant: str = ""  # or FSDP2, checkpoints, LoRA, unequal, or validation in 3 of 8 steps
     seed: int = 0
 
     def train(self, folder, limit):
