@@ -62,9 +62,9 @@ def counts_of(case, file):
     for setting in SETTINGS:
         x = counts[setting] = case.count(run_on_gpus, setting, *needs)
         print(
-            f"{case.family:15}{case.variant:12}{case.seed} {setting}: {x.needless:2} needless turns "
-            f"in {x.fitting:2} steps, {x.for_balance:2} for balance, {x.extra:2} extra passes; "
-            f"{x.passes or 'out of memory'}",
+            f"{case.family:15}{case.variant:12}{case.seed} {setting}:",
+            f"{x.needless:2} needless turns in {x.fitting:2} steps, {x.for_balance:2} for balance,",
+            f"{x.extra:2} extra passes; {x.passes or 'out of memory'}",
             flush=True,
         )
     return counts

@@ -361,7 +361,10 @@ def test_auto_has_the_batches_of_all_ranks_and_their_lowest_limit():
     runs[1].ranks[1].auto = [AutoChoices("Net", 2, 3, 1, 700)]
     reason = " ".join(report.text(judge(*runs), runs).split())
     assert "3 of the 6 batches of Net would run whole; the limit for one rank is 700" in reason
-    assert "none of the 3 batches of Head would run whole" in reason and "Head would run whole;" not in reason
+    assert (
+        "none of the 3 batches of Head would run whole" in reason
+        and "Head would run whole;" not in reason
+    )
 
 
 def traceback(call, message):

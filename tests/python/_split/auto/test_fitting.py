@@ -89,9 +89,8 @@ def test_a_line_for_each_call_says_why_and_a_tiny_layer_takes_no_turn(launch):
     assert all(re.match("Linear runs whole, since .* tiny layer", x) for x in lines[::2])
     first, fitting, long = lines[1::2]
     assert first.startswith("Net takes a turn, since no step like it has been measured")
-    assert re.fullmatch(
-        r"Net runs whole, .*; predicted whole: [\d.]+ KiB, free: 293.0 KiB", fitting
-    )
+    sizes = r"predicted whole: [\d.]+ KiB, left for it: [\d.]+ KiB, free: 293.0 KiB"
+    assert re.fullmatch(f"Net runs whole, .*; {sizes}", fitting)
     assert long.startswith("Net takes a turn, since it is predicted to need more than")
     assert last == "Net runs whole, since it is inside seqsync.torch.unsplit"
 

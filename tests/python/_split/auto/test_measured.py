@@ -70,6 +70,21 @@ def test_an_integer_is_a_length_until_two_turns_show_that_it_is_none():
     assert bound(of_rollout, shape_of(2000, number=40)) == 4400
 
 
+def test_more_samples_do_not_show_that_a_constant_integer_is_no_length():
+    def shape(*sizes, rollouts):
+        return Shape.of({"source": torch.empty(sizes, dtype=torch.long), "n": rollouts}, 0)
+
+    turns = measured(shape(1, 2000, rollouts=3), 1000)
+    turns = measured(shape(2, 1000, rollouts=3), 1000, turns)
+    assert bound(turns, shape(2, 1000, rollouts=6)) == 4000
+
+
+def test_a_tiny_input_counts_only_if_it_grows():
+    turns = measured(shape_of(2000, 4), 1000)
+    assert bound(turns, shape_of(1000, 4)) == 500
+    assert bound(turns, shape_of(2000, 8)) == 4000
+
+
 def test_such_an_integer_may_still_become_the_padded_length():
     turns = measured(shape_of(1000, pad_to=900), 500, measured(shape_of(1000, pad_to=400), 500))
     assert bound(turns, shape_of(1000, pad_to=1000)) == 500

@@ -15,6 +15,7 @@ from support.split.jobs import Job, Net, cases, compare, error, expecting
 from support.split.tight import LLAMA, T4, TightJob
 from support.split.variable import set_variable
 from support.versions import needs, needs_fsdp
+from torch import nn
 
 import seqsync.torch
 from seqsync.torch._split.decision import agreement, fitting
@@ -74,6 +75,31 @@ def test_the_job_finishes(gpus, tmp_path, name):
     job, memory_mib, needs_turns = JOBS[name]
     ranks = gpus(job.train, tmp_path, "auto", env=job.settings(memory_mib), imports=[LLAMA])
     assert any(steps[-1].split_batches for steps in ranks) == needs_turns
+
+
+def _with_one_long_sample_of_a_second_model(folder):
+    join(folder)
+    set_variable("auto")
+
+    def build():
+        layers = (
+            x for _ in range(8) for x in (nn.Linear(1024, 4096), nn.GELU(), nn.Linear(4096, 1024))
+        )
+        return nn.parallel.DistributedDataParallel(nn.Sequential(*layers).cuda())
+
+    models = build(), build()
+    for lengths in [(20000, 2000)] * 4 + [(20000, 52000)]:
+        inputs = (torch.zeros(1, n, 1024, device="cuda") for n in lengths)
+        sum(model(x).square().mean() for model, x in zip(models, inputs, strict=True)).backward()
+        for model in models:
+            model.zero_grad()
+    return seqsync.torch.explain(models[1]).batches.split
+
+
+@thorough
+def test_a_model_leaves_room_for_a_long_sample_of_an_equal_one(gpus, tmp_path):
+    env = WITHOUT_VALUES | {"MOCK_GPU_MEMORY_MIB": "16000"}
+    assert min(gpus(_with_one_long_sample_of_a_second_model, tmp_path, env=env)) > 2
 
 
 def _with_a_measurement_first(cases):

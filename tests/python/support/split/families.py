@@ -48,7 +48,8 @@ def model_of(kind, **options):
 def llama(kind=LlamaForCausalLM):
     return model_of(
         kind, vocab_size=32000, hidden_size=2048, intermediate_size=8192, num_hidden_layers=2,
-        num_attention_heads=16, num_key_value_heads=4, max_position_embeddings=32768, use_cache=False,
+        num_attention_heads=16, num_key_value_heads=4, max_position_embeddings=32768,
+        use_cache=False,
     )  # fmt: skip
 
 

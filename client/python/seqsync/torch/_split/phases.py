@@ -119,7 +119,8 @@ class CallState:
         self.runs_collectives = True  # of the model, in the running pass; or else they stop it
         self.offer: OfferTerms | None = None
         self.fit_reason: Reason | None = None  # for the route that this rank's batch would need
-        self.memory: tuple[float, float] | None = None  # its predicted bytes, and the free ones
+        self.memory: tuple[float, ...] = ()  # as in its `Assessment`
+        self.has_logged_route = False
         self.was_too_large = False  # it has run whole, and out of memory
         self.is_measured = False  # by a forward pass, after which it has begun again
         self.has_result = False  # it has run whole, and only serves the turns of those that were

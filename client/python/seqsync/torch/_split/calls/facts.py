@@ -42,9 +42,7 @@ class Assessment(NamedTuple):
     fit: Fit
     tokens: float = math.inf  # the most that the call may have
     peaks: Peaks = Peaks()
-    memory: tuple[float, float] | None = (
-        None  # the predicted bytes of a whole call, and the free ones
-    )
+    memory: tuple[float, ...] = ()  # the bytes that a whole call needs, may use, and finds free
 
 
 def position_of_call(model: WatchedModel) -> int:
@@ -72,7 +70,7 @@ def assess(
     if vae := rule.thread.vae_call:
         space = _room_without_gradients(model, vae.device, is_needed=vae.is_image)
         fit = fitting.fit_of_vae(vae.nbytes, vae.is_image, run.is_auto, run.threshold(), space)
-        return Assessment(fit, memory=(vae.nbytes, space.free))
+        return Assessment(fit, memory=(vae.nbytes, space.free, space.free))
     has_gradients = torch.is_grad_enabled()
     limits = model.short_calls.limits(module, has_gradients)
     trained = model.short_calls.limits(module, True)
@@ -110,7 +108,8 @@ def _assessment(fit: Fit, facts: BatchFacts) -> Assessment:
     if facts.room is None:
         return Assessment(fit, facts.tokens)
     need = facts.prediction.whole[fit.defers_logits] if facts.prediction else math.inf
-    return Assessment(fit, facts.tokens, memory=(need, facts.room.free))
+    left = (facts.room.free - facts.room.missing_gradients) / facts.room.calls_left
+    return Assessment(fit, facts.tokens, memory=(need, max(left, 0), facts.room.free))
 
 
 def cost_for_balance(
@@ -224,14 +223,13 @@ def _assess_training(
 def _calls_left(model: WatchedModel) -> float:
     """Counts the calls that share the free memory with the present one, and that one too.
 
-    A call of a model that usually needs a tenth as much counts as a tenth. None counts more than 1.
+    A call of a model that needs a tenth as much counts as a tenth. None counts more than 1.
     """
-    own = model.short_calls.usual_need
     total = 0.0
     for other in watched.models():
         count = model.short_calls.calls_in_backward.get(other, 0) - position_of_call(other)
-        need = other.short_calls.usual_need
-        total += max(count, other is model) * (need / own if 0 < need < own else 1)
+        share = min(other.short_calls.need_over(model.short_calls), 1)
+        total += max(count, other is model) * share
     return total
 
 

@@ -90,10 +90,12 @@ def _log(state: CallState, module: nn.Module, route: CallRoute, why: Why) -> Non
     """Prints the route of a call for SEQSYNC_LOG=debug, before the call can run out of memory."""
     if os.environ.get("SEQSYNC_LOG") != "debug":
         return
-    text = f"{source_line()}: {type(module).__name__} {route.value}, since {why}"
+    again = "begins again and " if state.has_logged_route else ""
+    state.has_logged_route = True
+    text = f"{source_line()}: {type(module).__name__} {again}{route.value}, since {why}"
     if state.memory:
-        predicted, free = (format_size(int(x)) if x < math.inf else "unknown" for x in state.memory)
-        text += f"; predicted whole: {predicted}, free: {free}"
+        sizes = (format_size(int(x)) if x < math.inf else "unknown" for x in state.memory)
+        text += "; predicted whole: {}, left for it: {}, free: {}".format(*sizes)
     rank = torch.distributed.get_rank() if torch.distributed.is_initialized() else 0
     sys.stderr.write(f"seqsync: rank {rank}: {text}\n")
 

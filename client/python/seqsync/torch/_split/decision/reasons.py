@@ -107,7 +107,7 @@ class Reason(enum.Enum):
     LEAVES_TENSORS = _Entry(TURN, "it would leave a KV cache or large attributes on the GPU")
     FITS = _Entry(WHOLE, "its batch was predicted to fit", remedy=_SPLIT_MORE)
     LITTLE_MARGIN = _Entry(TURN, "it is predicted to need over 70 % of the memory left for it")
-    TOO_LARGE = _Entry(TURN, "it is predicted to need more than that memory")
+    TOO_LARGE = _Entry(TURN, "it is predicted to need more than the memory left for it")
 
     # agreement.py
     NO_LONG_INPUT = _Entry(WHOLE, "it has no long input, or is a tiny layer")

@@ -57,10 +57,12 @@ class ShortCalls:
         of_kind, tokens = self.own_turn
         # Only its owner sees the loss of a turn, but any rank's turn may give the lowest bound.
         for demand in (x.demand for x in of_kind):
-            if demand is None or (demand.script and demand.tokens != tokens):
-                continue
             # The script saves the logits of a short turn, which a longer one defers.
-            if bool(demand.footprint.losses) == bool(footprint.losses):
+            if demand is None or bool(demand.footprint.losses) != bool(footprint.losses):
+                continue
+            if demand.script and demand.tokens != tokens:  # Its own loss may have been smaller.
+                demand.script = max(demand.script, nbytes * min(demand.tokens / tokens, 1))
+            else:
                 demand.script = nbytes * demand.tokens / tokens
                 demand.has_whole_logits |= any(x.computed for x in footprint.losses)
 
@@ -68,6 +70,19 @@ class ShortCalls:
         """Adds a training call's predicted memory to `usual_need`, which is their mean."""
         self._predictions += 1
         self.usual_need += (nbytes - self.usual_need) / self._predictions
+
+    def need_over(self, other: ShortCalls) -> float:
+        """Returns the memory that a call of this model may need, over that of the `other`.
+
+        A model that has had only short samples may get a long one, so its size counts too.
+        """
+        own, others = (
+            max((limits.activations(1) for limits in x.training_limits()), default=0)
+            for x in (self, other)
+        )
+        if not (self.usual_need and other.usual_need and others):
+            return 1
+        return max(self.usual_need / other.usual_need, own / others)
 
     def note_kept_caches(self) -> None:
         """Precedes a backward pass, whose peak a KV cache raises if the script still has it."""

@@ -65,9 +65,8 @@ class Ahead:
 
     def begin_batch(self) -> None:
         earlier, self._collectives = self._collectives, compat.collectives_begun()
-        if (
-            len(self._later) == 1 and self._batches > 2
-        ):  # DDP has none in the batch before this one.
+        # This looks at a batch in the midst of a step, in which DDP has no collective.
+        if len(self._later) == 1 and self._batches > 2:
             self._has_collectives = earlier != self._collectives
         self._batch = self._later.popleft() if self._later else None
         self.skipped = self._later_skipped.popleft() if self._later_skipped else None
@@ -126,7 +125,7 @@ def _largest_inputs(batch: Mapping[str, Any], inputs: Inputs, is_trimmed: bool) 
     taken = _taken_from(batch, inputs)
     if not is_trimmed:
         return taken
-    length = max(x.size(-1) for x in tensors_of(taken).values() if x.ndim)
+    length = max((x.size(-1) for x in tensors_of(taken).values() if x.ndim), default=0)
     numbers = {name: max(x, length) for name, x in inputs.items() if type(x) is int and x > 0}
     rows = {name: x for name, x in inputs.items() if isinstance(x, Tensor) and x.ndim == 1}
     return numbers | {name: x.new_empty(length) for name, x in rows.items()} | taken

@@ -102,7 +102,9 @@ class Limits:
         self._head = self._head or call.deferred_head
         for width, layer in _bytes_of_attention(call):
             self._attention = AttentionBytes(*map(max, self._attention, layer))
-            self._pair_cost = max(self._pair_cost, layer.of_pair / (FEATURE_BYTES * width))
+            # `over_share` also judges calls with other arguments, which may need a mask.
+            of_pair = layer.of_pair or (MASK_BYTES if call.needless_masks else 0)
+            self._pair_cost = max(self._pair_cost, of_pair / (FEATURE_BYTES * width))
         self._is_compiled |= bool(call.graphs)
         for turn in self.turns_of(kind, shape):
             turn.note_tokens(shape, self.tokens_of(shape.sizes, call))

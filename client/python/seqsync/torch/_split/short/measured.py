@@ -57,14 +57,20 @@ class Measured:
         if not (ratios and self.demand and earlier.demand and earlier.demand.activations):
             return
         ratios.append(self.demand.activations / earlier.demand.activations)
-        if math.isclose(min(ratios), max(ratios), rel_tol=_EQUAL):
-            growths = {x: self.shape.ratio_of(x, earlier.shape) for x in self.shape.integers}
-            self.counters.update(x for x in growths if growths[x] >= _LOOSE * max(ratios))
+        if not math.isclose(min(ratios), max(ratios), rel_tol=_EQUAL):
+            return
+        for name, value in self.shape.integers.items():
+            # It may be a factor, such as a number of rollouts, or the length of each sample.
+            as_factor = value / earlier.shape.integers.get(name, math.inf)
+            as_length = self.shape.ratio_of(name, earlier.shape) / max(ratios)
+            if min(as_factor, as_length) >= _LOOSE:
+                self.counters.add(name)
 
     def note_tokens(self, shape: Shape, tokens: float) -> None:
         """Follows another turn, whose inputs may not explain its tokens, as with durations."""
         growth = max(self.ratios_of(shape), default=0)
-        if growth >= 1:  # A table of relative positions counts a token for each pair.
+        if growth >= 1 and math.isfinite(tokens):
+            # The square is for a table of relative positions, which counts a token for each pair.
             self.excess = max(self.excess, tokens / (growth**2 * self.tokens))
 
 

@@ -65,12 +65,17 @@ class Shape(NamedTuple):
         return cls(sizes_of(inputs, pickled_bytes), samples or 1, integers, axes, flags)
 
     def ratios_to(self, earlier: Shape) -> list[float]:
-        """Returns the growth of each tensor but the tiny ones. Memory may grow with any of them."""
-        return [
-            size.elements / earlier.sizes[name].elements if name in earlier.sizes else math.inf
-            for name, size in self.sizes.items()
-            if size.elements >= MIN_TOKENS and not _is_small_pickle(name, size)
-        ]
+        """Returns the growth of each tensor, since memory may grow with any of them.
+
+        A tiny one counts only if it has grown, as when it has a timestep for each pass.
+        """
+        ratios = []
+        for name, size in self.sizes.items():
+            old = earlier.sizes.get(name)
+            has_grown = old is not None and size.elements > old.elements
+            if (size.elements >= MIN_TOKENS or has_grown) and not _is_small_pickle(name, size):
+                ratios.append(size.elements / old.elements if old else math.inf)
+        return ratios
 
     def ratio_of(self, integer: str, earlier: Shape) -> float:
         """Returns the growth of an integer, which may be the length of each sample."""
