@@ -12,7 +12,8 @@ pytestmark = [
 
 
 @pytest.mark.parametrize(
-    "family, setting", [("whisper", "roomy"), ("unet", "tight"), ("step_number", "tight")]
+    "family, setting",
+    [("whisper", "roomy"), ("unet", "tight"), ("step_number", "tight"), ("parts", "roomy")],
 )
 def test_few_turns_are_needless(gpus, family, setting):
     case = Case(family)

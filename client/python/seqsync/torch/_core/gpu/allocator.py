@@ -85,22 +85,19 @@ class LargestShard:
     def __init__(self) -> None:
         self._size = 0
 
-    def prepare_for(self, size: int, follows_whole_calls: bool = False) -> None:
-        """`size` counts tokens or bytes.
-
-        Whole calls leave blocks of other sizes, between which even expandable segments get gaps.
-        """
+    def prepare_for(self, size: int) -> None:
+        """`size` counts tokens or bytes."""
         # Sampling may add a token in each call.
         if size <= self._size or not torch.is_grad_enabled() or compat.in_backward():
             return
         is_first = not self._size
         self._size = size
-        if not is_first and is_cache_worth_emptying(follows_whole_calls):
+        if not is_first and is_cache_worth_emptying():
             torch.cuda.empty_cache()
 
 
-def is_cache_worth_emptying(even_if_expandable: bool = False) -> bool:
-    if not torch.cuda.is_initialized() or (_has_expandable_segments() and not even_if_expandable):
+def is_cache_worth_emptying() -> bool:
+    if not torch.cuda.is_initialized() or _has_expandable_segments():
         return False
     is_large = torch.cuda.memory_reserved() - torch.cuda.memory_allocated() >= _CACHE_MIN
     return is_large and not torch.cuda.is_current_stream_capturing()

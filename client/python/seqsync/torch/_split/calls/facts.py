@@ -210,7 +210,8 @@ def _assess_training(
     facts = facts._replace(prediction=Prediction(whole, tuple(in_turn)))
     fit = fitting.fit(facts)
     model.short_calls.reasons.add(fit.reason)
-    model.short_calls.note_need(min(whole))
+    if math.isfinite(min(whole)):
+        model.short_calls.note_need(min(whole))
     if fit.reason in (Reason.REQUIRED, Reason.ABOVE_LIMIT):  # whatever the peaks
         return _assessment(fit, facts)
     kept = model.reducer.kept_share * gradients[model]

@@ -382,9 +382,14 @@ class _Route:
             result = yield from self._run_whole_if_it_fits(plan.heads)
             self._serve_failed_calls()
             return result
+        return (yield from self._run_until_backward(plan))
+
+    def _run_until_backward(self, plan: TurnPlan) -> Wrapping:
+        """Runs a planned call whole, and counts it until its backward pass."""
+        first_node = compat.next_node_number()
         with head.deferring(plan.heads):
             result = yield from self._run_whole()
-        model.short_calls.awaiting.add(result)
+        self._model.short_calls.awaiting.add(result, first_node)
         return result
 
     def _run_with_large_arguments(self, why: Why, plan: TurnPlan) -> Wrapping:
@@ -393,9 +398,7 @@ class _Route:
         device = streams.device_of(model.runtime.device)
         before = allocator_bytes(device, "allocated")
         earlier_peak = allocator_bytes(device, "allocated", "peak")
-        with head.deferring(plan.heads):
-            result = yield from self._run_whole()
-        model.short_calls.awaiting.add(result)
+        result = yield from self._run_until_backward(plan)
         needed = allocator_bytes(device, "allocated") - before
         if (peak := allocator_bytes(device, "allocated", "peak")) > earlier_peak:
             needed = peak - before  # which includes what a checkpointed layer has freed

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from torch import Tensor
 from torch.autograd.graph import Node
@@ -11,6 +11,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._sharded.reporting.activations import storage_of
 from seqsync.torch._sharded.reporting.footprint import OUTPUTS, Cause, Footprint
 from seqsync.torch._split.memory import holders
+from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
 
 _SCRIPT = Cause(
@@ -26,7 +27,7 @@ def count_outputs(model: WatchedModel, tensors: Sequence[Tensor]) -> None:
 
 
 def count_graph(
-    models: Iterable[WatchedModel], nodes: Iterable[Node], leaves: Iterable[Tensor]
+    models: Iterable[WatchedModel], nodes: Collection[Node], leaves: Iterable[Tensor]
 ) -> list[tuple[WatchedModel, Footprint, int]]:
     """Precedes the script's backward pass through `nodes`, which one process has too.
 
@@ -38,6 +39,7 @@ def count_graph(
     # Autocast and FSDP make copies of weights, which may be saved transposed.
     weights = {tuple(sorted(x.shape)) for x in (*leaves, *holders.weights())}
     saved = (x for node in nodes for x in compat.saved_by(node) or ())
+    of_whole_calls = _saved_by_whole_calls(nodes)  # which have their own share of the memory
     # The largest model stands for the step, so that its loss is judged once.
     step, *others = sorted((own for _, own in measured), key=lambda x: -x.saved.in_one_process)
     for other in others:
@@ -52,8 +54,15 @@ def count_graph(
             loss.computed += nbytes / x.itemsize
         else:
             step.other.count(nbytes, nbytes, _SCRIPT)
-            of_loss += nbytes
+            of_loss += 0 if storage_of(x) in of_whole_calls else nbytes
     return [(model, own, of_loss) for model, own in measured]
+
+
+def _saved_by_whole_calls(nodes: Iterable[Node]) -> set[object]:
+    """Returns the storages that the planned whole calls among `nodes` have saved."""
+    calls = [x for model in watched.models() for x in model.short_calls.awaiting.nodes()]
+    inside = (node for node in nodes if any(compat.node_number(node) in x for x in calls))
+    return {storage_of(x) for node in inside for x in compat.saved_by(node) or ()}
 
 
 def _uncounted(footprint: Footprint, tensors: Iterable[Tensor]) -> Iterator[tuple[Tensor, int]]:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import weakref
 
 from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat
 
 
 class _Call:
     """Stands for one whole call. Only hooks in the call's graph keep it alive."""
 
-    def __init__(self, calls: weakref.WeakSet[_Call]) -> None:
+    def __init__(self, calls: weakref.WeakSet[_Call], nodes: range) -> None:
+        self.nodes = nodes  # the numbers of those that it has created
         self._calls = calls
         calls.add(self)
 
@@ -27,9 +29,13 @@ class AwaitingCalls:
     def __len__(self) -> int:
         return len(self._calls)
 
-    def add(self, result: object) -> None:
-        """Counts the call that has returned `result`."""
-        call = _Call(self._calls)
+    def nodes(self) -> list[range]:
+        """Returns the numbers of each call's autograd nodes."""
+        return [call.nodes for call in self._calls]
+
+    def add(self, result: object, first_node: int) -> None:
+        """Counts the call that has just returned `result`."""
+        call = _Call(self._calls, range(first_node, compat.next_node_number()))
         for x in tensors_of([result]).values():
             if x.grad_fn is not None:
                 x.grad_fn.register_prehook(call.begin_backward)
