@@ -73,10 +73,10 @@ def test_auto_is_checked_on_batches_that_fit(start, finish, place, split, option
 
 @pytest.mark.slow
 @pytest.mark.thorough
-def test_auto_finds_its_limit_on_gpus(start, finish, place):
+def test_auto_says_how_many_batches_would_fit_on_gpus(start, finish, place):
     place.environment["CUDA_VISIBLE_DEVICES"] = "0,1"
     output = finish(start(*TORCHRUN, TRAINER, "cuda", under=[MOCK_GPUS], split="auto"), 0)
-    assert re.search(r"6 of 6 batches were split.* up to 4 of the 6 .* is \d+ tokens", output)
+    assert re.search(r"6 of 6 batches were split.* up to 4 of the 6 .* would run whole", output)
 
 
 @pytest.mark.prerelease

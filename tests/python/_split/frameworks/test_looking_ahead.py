@@ -5,6 +5,7 @@ A route is written as in Note [Looking ahead]: `m` for a meeting, `T` for a turn
 
 import functools
 import importlib
+import itertools
 import math
 import os
 import signal
@@ -159,13 +160,22 @@ def test_auto_splits_the_batch_that_does_not_fit(launch):
 
 
 def _with_crashes(folder):
+    store = dist.FileStore(str(folder / "barriers"))
+    barriers = itertools.count()
+
+    def barrier():
+        """It is no collective, with which the ranks would meet at every call."""
+        number = next(barriers)
+        store.set(f"{number} {dist.get_rank()}", "")
+        store.wait([f"{number} {rank}" for rank in range(dist.get_world_size())])
+
     with Service(folder) as service:
 
         def loss_of(model, x, number):
-            dist.barrier()  # or the other rank could still be planning the previous call
+            barrier()  # or the other rank could still be planning the previous call
             if number in (9, 17, 21) and is_split_rank_0():  # each of which skips its meeting
                 service.restart(number % 8 // 4, signal.SIGKILL)
-            dist.barrier()
+            barrier()
             return error(model(x), x)
 
         ((routes, _, _),) = routes_in(2, loss_of)
