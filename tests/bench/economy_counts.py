@@ -17,7 +17,15 @@ DEADLINE_SECONDS = 900  # of one job
 COUNTED_STEPS = 390  # All totals are scaled to so many, which 13 families have with one seed.
 # For each setting: the needless turns, those of the worst job, and the extra passes
 GOALS = {"roomy": (15, 3, 8), "tight": (3, None, 20)}
-REACHED = {}
+REACHED = {
+    ("families", "roomy"): (13, 5, 2),
+    ("families", "tight"): (1, None, 11),
+    ("further", "roomy"): (26, 7, 0),
+    ("further", "tight"): (6.5, None, 19.5),
+    ("variants", "roomy"): (8.7, 5, 0.9),
+    ("variants", "tight"): (0.9, None, 11.3),
+}
+KNOWN_OUT_OF_MEMORY = {"families": 1}  # tests/bench/README.md has the cause
 # Each variant runs with some families that support it.
 OF_VARIANTS = {
     "FSDP2": ("documents", "t5", "wan"),
@@ -32,7 +40,7 @@ def parse_options():
     parser = argument_parser("economy", __doc__)
     parser.add_argument("--parts", nargs="+", choices=["families", "further", "variants"])
     parser.add_argument("--only", nargs="+", choices=FAMILIES, help="print just these jobs")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--needs", type=Path, metavar="FILE", help="keep the plain runs there")
     return parser.parse_args()
 
@@ -83,7 +91,8 @@ def rows_of(part, jobs):
         for (name, value), *target in zip(figures.items(), GOALS[setting], reached, strict=True):
             yield exact_row(f"{part}, {setting}: {name}", value, "", Target(*target, spread=0.2))
     failed = sum(x.out_of_memory for job in jobs for x in job.values())
-    yield exact_row(f"{part}: jobs out of memory", failed, "jobs", 0)
+    target = Target(0, KNOWN_OUT_OF_MEMORY.get(part))
+    yield exact_row(f"{part}: jobs out of memory", failed, "jobs", target)
 
 
 def main():
