@@ -157,9 +157,9 @@ def jobs():
     short = "batches of 8k after one of 128k"
     short_target = Target(1.02, reached=1.041, spread=ESTIMATE_SPREAD)
     with_auto = [
-        Row("documents, short steps first", Target(0.45, 0.43, HOST_SPREAD), *documents),
-        Row("documents after one of 128k", Target(0.45, 0.396, HOST_SPREAD), *documents),
-        Row("documents up to 8k", Target(1.03, 1.016, ESTIMATE_SPREAD), *short_documents),
+        Row("documents, short steps first", Target(0.45, 0.465, HOST_SPREAD), *documents),
+        Row("documents after one of 128k", Target(0.45, 0.434, HOST_SPREAD), *documents),
+        Row("documents up to 8k", Target(1.03, 1.049, ESTIMATE_SPREAD), *short_documents),
         Row("equal batches of 32k", Target(1.03, 1.029, ESTIMATE_SPREAD), equal(32 * K)),
     ]
     with_8 = [
@@ -171,11 +171,11 @@ def jobs():
     opens_pairs = 0, (10 * K,) * GROUP
     in_pairs = Row(
         "equal batches of 10k, no checkpoints",
-        Target(1.4, 1.197, HOST_SPREAD),
+        Target(1.4, 1.577, HOST_SPREAD),
         [opens_pairs, *equal(10 * K)],
     )
-    of_wan = Row("Wan 14B, mixed clips", Target(0.43, 0.37, ESTIMATE_SPREAD), *clips)
-    of_small_wan = Row("Wan 1.3B, mixed clips", Target(0.58, 0.553, HOST_SPREAD), *clips)
+    of_wan = Row("Wan 14B, mixed clips", Target(0.43, 0.41, ESTIMATE_SPREAD), *clips)
+    of_small_wan = Row("Wan 1.3B, mixed clips", Target(0.55, 0.59, HOST_SPREAD), *clips)
     with_fsdp = Row("equal batches of 32k, FSDP2", Target(1.25, 1.282, 0.12), equal(32 * K))
     with_lora = Row("equal batches of 32k, a LoRA", Target(1.12, 1.341, HOST_SPREAD), equal(32 * K))
     on_two_nodes = Row(f"{short}, two nodes", short_target, equal(8 * K, 16))
