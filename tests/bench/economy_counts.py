@@ -25,7 +25,6 @@ REACHED = {
     ("variants", "roomy"): (8.7, 5, 0.9),
     ("variants", "tight"): (0.9, None, 11.3),
 }
-KNOWN_OUT_OF_MEMORY = {"families": 1}  # tests/bench/README.md has the cause
 # Each variant runs with some families that support it.
 OF_VARIANTS = {
     "FSDP2": ("documents", "t5", "wan"),
@@ -91,8 +90,7 @@ def rows_of(part, jobs):
         for (name, value), *target in zip(figures.items(), GOALS[setting], reached, strict=True):
             yield exact_row(f"{part}, {setting}: {name}", value, "", Target(*target, spread=0.2))
     failed = sum(x.out_of_memory for job in jobs for x in job.values())
-    target = Target(0, KNOWN_OUT_OF_MEMORY.get(part))
-    yield exact_row(f"{part}: jobs out of memory", failed, "jobs", target)
+    yield exact_row(f"{part}: jobs out of memory", failed, "jobs", 0)
 
 
 def main():

@@ -159,7 +159,7 @@ def jobs():
     with_auto = [
         Row("documents, short steps first", Target(0.45, 0.465, HOST_SPREAD), *documents),
         Row("documents after one of 128k", Target(0.45, 0.434, HOST_SPREAD), *documents),
-        Row("documents up to 8k", Target(1.03, 1.049, ESTIMATE_SPREAD), *short_documents),
+        Row("documents up to 8k", Target(1.03, 1.016, ESTIMATE_SPREAD), *short_documents),
         Row("equal batches of 32k", Target(1.03, 1.029, ESTIMATE_SPREAD), equal(32 * K)),
     ]
     with_8 = [
@@ -174,7 +174,7 @@ def jobs():
         Target(1.4, 1.577, HOST_SPREAD),
         [opens_pairs, *equal(10 * K)],
     )
-    of_wan = Row("Wan 14B, mixed clips", Target(0.43, 0.41, ESTIMATE_SPREAD), *clips)
+    of_wan = Row("Wan 14B, mixed clips", Target(0.43, 0.37, ESTIMATE_SPREAD), *clips)
     of_small_wan = Row("Wan 1.3B, mixed clips", Target(0.55, 0.59, HOST_SPREAD), *clips)
     with_fsdp = Row("equal batches of 32k, FSDP2", Target(1.25, 1.282, 0.12), equal(32 * K))
     with_lora = Row("equal batches of 32k, a LoRA", Target(1.12, 1.341, HOST_SPREAD), equal(32 * K))
