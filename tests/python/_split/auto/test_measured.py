@@ -8,7 +8,7 @@ import torch
 from seqsync.torch._sharded.reporting.footprint import Footprint, WholeCall
 from seqsync.torch._split.short.ahead import Ahead
 from seqsync.torch._split.short.demand import AttentionBytes, Demand, WeightBytes
-from seqsync.torch._split.short.measured import Measured, nearest_of
+from seqsync.torch._split.short.measured import Integers, Measured, nearest_of
 from seqsync.torch._split.short.tokens import Shape, has_counted_prompt
 
 
@@ -23,7 +23,7 @@ def measured(shape, nbytes, earlier=()):
     tokens = shape.sizes["source"].elements
     footprint = Footprint(whole=WholeCall(created=nbytes, kept=nbytes))
     demand = Demand(footprint, shape, tokens, 2, WeightBytes(0, 0, 0, 0), AttentionBytes(), 0)
-    new = Measured(shape, tokens, demand)
+    new = Measured(shape, tokens, demand, Integers())
     for turn in earlier:
         new.find_counters(turn)
     return [*earlier, new]
@@ -68,6 +68,17 @@ def test_an_integer_is_a_length_until_two_turns_show_that_it_is_none():
     assert bound(of_counter, shape_of(1000, number=81)) == math.inf
     of_rollout = measured(shape_of(2000, number=20), 1100, first)
     assert bound(of_rollout, shape_of(2000, number=40)) == 4400
+
+
+@pytest.mark.parametrize(
+    "numbers, is_counter",
+    [((10, 20, 20, 30), True), ((1, 2, 3, 1, 2), True), ((10, 20, 40), False), ((20, 10), False)],
+)
+def test_a_counter_rises_in_equal_steps(numbers, is_counter):
+    turns = measured(shape_of(1000, number=20), 500, measured(shape_of(2000, number=10), 1000))
+    for number in numbers:
+        turns[-1].integers.add(shape_of(1000, number=number))
+    assert bound(turns, shape_of(1000, number=40)) == (500 if is_counter else 2000)
 
 
 def test_more_samples_do_not_show_that_a_constant_integer_is_no_length():

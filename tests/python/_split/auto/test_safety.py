@@ -6,6 +6,7 @@ import logging
 import re
 from types import SimpleNamespace
 
+import mock_gpu
 import pytest
 import torch
 import torch.nn.functional as F
@@ -303,3 +304,38 @@ def only_errors(output):
 @pytest.mark.parametrize("configure", [replaced_root, only_errors])
 def test_the_line_that_says_what_is_split_appears(launch, configure):
     assert launch(_output_under, configure)[0].count("splits Net") == 1
+
+
+class Upsampler(nn.Module):
+    """Stretches its input to a number of frames, which it rounds up to a multiple of 8,192."""
+
+    def __init__(self, width=1024):
+        super().__init__()
+        self.layers = nn.ModuleList(
+            nn.Sequential(nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width))
+            for _ in range(4)
+        )
+
+    def forward(self, x, frames):
+        x = x.repeat_interleave(-(-frames // 8192) * 8192 // x.shape[1], 1)
+        for layer in self.layers:
+            x = x + layer(x)
+        return x.square().mean()
+
+
+def _turns_for_rounded_lengths(folder):
+    join(folder)
+    set_variable("auto")
+    with torch.device("cuda"):
+        model = nn.parallel.DistributedDataParallel(Upsampler())
+        x = torch.zeros(1, 2048, 1024)
+    for frames in 3000, 8000, 5000, 30000:
+        before = training.split_batches
+        model(x, frames).backward()
+    return training.split_batches - before
+
+
+@thorough
+def test_a_length_that_is_rounded_to_buckets_is_no_counter(gpus, tmp_path):
+    env = mock_gpu.settings(without_values=True, memory_mib=7000)
+    assert all(gpus(_turns_for_rounded_lengths, tmp_path, env=env))

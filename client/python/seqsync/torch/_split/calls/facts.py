@@ -75,6 +75,7 @@ def assess(
     limits = model.short_calls.limits(module, has_gradients)
     trained = model.short_calls.limits(module, True)
     tokens = (limits if limits.has_turns else trained).predict(shape.sizes)
+    limits.integers.add(shape)
     nearest = limits.nearest(kind_of_call(model, module), shape, tokens)
     position = position_of_call(model)
     can_defer = _can_defer(model, module, trained)

@@ -31,7 +31,7 @@ from seqsync.torch._split.short.demand import (
     Demand,
     WeightBytes,
 )
-from seqsync.torch._split.short.measured import Measured, Nearest, nearest_of
+from seqsync.torch._split.short.measured import Integers, Measured, Nearest, nearest_of
 from seqsync.torch._split.short.tokens import Shape, Sizes, TokenCounts, has_counted_prompt
 
 _POSITIONS = 8  # later calls before one backward pass count as the last of these
@@ -59,6 +59,7 @@ class Limits:
         self.trained_weights = 0  # their number in the latest measured turn
         self.caches: weakref.WeakSet[object] = weakref.WeakSet()  # in the outputs of its turns
         self.keeps_cache = False  # the script has had one of them during a backward pass
+        self.integers = Integers()
         self._kinds: dict[Hashable, deque[Measured]] = {}
         self._counts = TokenCounts()
         self._shares = [0.0] * (_POSITIONS + 1)  # in tokens, of the largest calls
@@ -147,7 +148,7 @@ class Limits:
         tokens = self.tokens_of(shape.sizes, call)
         footprint = call.footprint
         demand = self._demand_of(call, footprint, shape, allocated) if footprint else None
-        new = Measured(shape, tokens, demand)
+        new = Measured(shape, tokens, demand, self.integers)
         for turn in turns:
             new.find_counters(turn)
         for turn in turns:

@@ -5,7 +5,9 @@ Nothing shows a call's tokens before it runs, so its inputs are compared with th
 turn. That turn is scaled by the input that has grown most, which gives an upper bound. The lowest
 of these bounds counts. A new turn is measured unless an earlier one is like it in all inputs.
 
-An integer counts as such an input too, until two turns show that memory does not grow with it.
+An integer counts as such an input too, unless it is a counter: it rises in equal steps, and two
+turns have shown that memory does not grow with it. The turns alone would not suffice, since a
+length that the model rounds up can have the same memory in both.
 """
 
 from __future__ import annotations
@@ -25,6 +27,24 @@ _REACH = 4  # times the size of a measured turn, up to which memory is predicted
 _EQUAL = 0.01  # the relative difference up to which two growths count as equal
 
 
+class Integers:
+    """Follows the integer arguments of one module's calls, to find those that are no counters."""
+
+    def __init__(self) -> None:
+        self.irregular: set[str] = set()
+        self._latest: dict[str, int] = {}
+        self._rises: dict[str, int] = {}
+
+    def add(self, shape: Shape) -> None:
+        for name, value in shape.integers.items():
+            rise = value - self._latest.get(name, value)
+            self._latest[name] = value
+            if not rise or value == 1:  # A batch's index begins again in each epoch.
+                continue
+            if rise < 0 or self._rises.setdefault(name, rise) != rise:
+                self.irregular.add(name)
+
+
 @dataclasses.dataclass
 class Measured:
     """Describes one measured turn."""
@@ -32,14 +52,15 @@ class Measured:
     shape: Shape
     tokens: float
     demand: Demand | None  # unless that turn has hidden its memory
-    counters: set[str] = dataclasses.field(default_factory=set)  # integers that are no lengths
+    integers: Integers  # of all calls of its module, also of later ones
+    counters: set[str] = dataclasses.field(default_factory=set)  # as far as the turns show
     excess: float = 1  # The values of the inputs have given a turn so many times more tokens.
 
     def ratios_of(self, shape: Shape) -> list[float]:
         """Returns the growth of each input from this turn to a call with that `shape`."""
         ratios = shape.ratios_to(self.shape)
         for name in shape.integers:
-            if name not in self.counters:
+            if name not in self.counters or name in self.integers.irregular:
                 ratios.append(shape.ratio_of(name, self.shape))
             elif (growth := self._growth_of_counter(name, shape.integers[name])) > 1:
                 ratios.append(growth)
