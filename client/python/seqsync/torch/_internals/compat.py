@@ -774,6 +774,20 @@ def unreduced_gradients(group: Any) -> list[Tensor]:
     return list({id(x): x for x in grads if x is not None}.values())  # both may be one tensor
 
 
+FSDP_PARTIAL = "_partial_reduce_output"  # a group's shard of gradients that awaits the all-reduce
+
+
+def can_defer_all_reduce(group: Any) -> bool:
+    """Whether a group of FSDP2 has replicas, and can all-reduce the sum of any backward passes.
+
+    Older versions lose or misplace the gradient of a weight that only some of the passes use.
+    With CPU offload, the sum would take GPU memory that the script wants to save.
+    """
+    has_replicas = getattr(group.mesh_info, "replicate_mesh_size", 1) > 1
+    tracks_weights = hasattr(group, "_get_partial_reduce_grad") and hasattr(group, FSDP_PARTIAL)
+    return has_replicas and tracks_weights and not any(x.offload_to_cpu for x in group.fsdp_params)
+
+
 def save_fsdp_phases(root: nn.Module) -> Callable[[], None]:
     """Returns a function that makes FSDP2 forget the forward passes that were interrupted since.
 
@@ -918,6 +932,15 @@ def has_gloo_for_cpu(group: Any) -> bool:
     except (AttributeError, RuntimeError):
         return False
     return type(backend) is torch.distributed.ProcessGroupGloo
+
+
+def gloo_options(address: str, timeout: Any) -> Any:
+    """Returns the options of a Gloo group that listens at `address`."""
+    gloo: Any = torch.distributed.ProcessGroupGloo
+    options = gloo._Options()
+    options._devices = [gloo.create_device(hostname=address)]
+    options._timeout = timeout
+    return options
 
 
 def experimental_option_of_ddp(ddp: Any) -> str | None:

@@ -394,7 +394,8 @@ MATCHED = {
     "torch.distributed.ProcessGroup": "_allgather_base _get_backend _reduce_scatter_base",
     "torch.distributed.fsdp._fully_shard._fully_shard": "_is_fsdp_managed_module",
     "torch.distributed.fsdp._fully_shard._fsdp_param_group": """
-        RegisterPostBackwardFunction _reduce_scatter_comm""",
+        RegisterPostBackwardFunction _get_partial_reduce_grad _partial_reduce_output
+        _reduce_scatter_comm""",
     "torch.distributed.fsdp._fully_shard._fsdp_param": "unsharded_accumulated_grad",
     "torch.distributed.fsdp._fully_shard._fsdp_collectives": "gradient_divide_factor",
     "torch.nn.attention": "_is_sdp_priority_order_active",

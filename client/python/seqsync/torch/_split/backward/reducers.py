@@ -2,6 +2,7 @@
 
 DDP           accumulates, and averages during the last backward pass
 FSDP2         reduces in each pass, since it would otherwise keep whole gradients
+HSDP          likewise, but all-reduces between its replicas only in a call's last pass
 DeepSpeed     gets each pass through `engine.backward`, as a step of its accumulation
 ColossalAI    gets each pass through its optimizer, which reduces it
 """
@@ -515,6 +516,9 @@ class FsdpOptions:
         places = [(group, name) for group in self._groups for name in self._NAMES]
         places += fsdp1_call.options() if fsdp1_call else []
         self._values = [(group, name, getattr(group, name)) for group, name in places]
+        # Only a module of FSDP2 ends its backward pass by reducing the layers that it has skipped.
+        self._may_defer = compat.is_fsdp(module)
+        self._deferred: dict[Any, Tensor] = {}  # by group, between the passes
 
     @contextlib.contextmanager
     def restored(self) -> Iterator[None]:
@@ -523,6 +527,34 @@ class FsdpOptions:
             for group, name, value in self._values:
                 stack.enter_context(_patches.reduction_option(group, name, value))
             yield
+
+    @contextlib.contextmanager
+    def deferring_all_reduce(self, is_last: bool) -> Iterator[None]:
+        """Surrounds a backward pass. HSDP all-reduces the sum of the call's passes in the last.
+
+        In between, the sum is kept here. If the call fails, FSDP2 would add it to the next step,
+        since `zero_grad()` does not clear it.
+        """
+        while self._deferred:
+            group, partial = self._deferred.popitem()
+            setattr(group, compat.FSDP_PARTIAL, partial)
+        with contextlib.ExitStack() as stack:
+            for group in filter(compat.can_defer_all_reduce, self._groups):
+                if self._may_defer and group.reduce_grads and group.all_reduce_grads:
+                    stack.enter_context(
+                        _patches.reduction_option(group, "all_reduce_grads", is_last)
+                    )
+                    stack.callback(self._take_partial, group)
+            yield
+        if is_last and self._deferred:
+            raise UnsupportedError(
+                "HSDP has not all-reduced a layer in the last turn; use all layers in each batch"
+            )
+
+    def _take_partial(self, group: object) -> None:
+        if (partial := getattr(group, compat.FSDP_PARTIAL)) is not None:
+            self._deferred[group] = partial
+            setattr(group, compat.FSDP_PARTIAL, None)
 
     @contextlib.contextmanager
     def dividing_shards(self, divisor: int) -> Iterator[set[int]]:

@@ -618,14 +618,17 @@ class CallInTurns:
     def _serve(self, grads: Grads, only: list[int] | None, is_last: bool) -> None:
         """Runs the next backward pass."""
         turn = self._latest = self._due.pop()
-        is_last = is_last and not (self._due or self._unstarted)
+        ends_call = not (self._due or self._unstarted)
         weights = self.model.weights
         kept = weights.kept_gradients
         if turn is self._turns[0] and len(self._turns) > 1:
             kept = weights.gradients_to_keep(self._request.stream_device)
         options = self._request.fsdp_options
-        with options.restored() if self._unstarted else contextlib.nullcontext():
-            outcome = turn.backward(grads, only, self._own_streams, is_last)
+        with (
+            options.restored() if self._unstarted else contextlib.nullcontext(),
+            options.deferring_all_reduce(ends_call),
+        ):
+            outcome = turn.backward(grads, only, self._own_streams, is_last and ends_call)
         weights.kept_gradients = kept
         if turn.is_own:
             self._input_grads, self._own_streams, writes = outcome
