@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.gpus import fully_shard, join
-from support.split import jobs, loops, short
+from support.split import jobs, loops, out_of_memory, short
 from support.split.jobs import WIDTH, Job, Net, compare, count, error, expecting
 from support.split.variable import set_variable
 from support.versions import needs
@@ -144,6 +144,15 @@ def step_skipped_after_a_failed_turn(job):
             model.zero_grad()
 
 
+def second_attempt(job):
+    """The first turn fails. Its whole group raises, and tries again with other batches."""
+    model = job.wrap(out_of_memory.Limited)
+    if is_split():
+        with pytest.raises(OutOfMemoryError):
+            model(torch.zeros(1, out_of_memory.TOO_LONG, WIDTH))
+    job.train(model, lambda x, _: error(model(x), x))
+
+
 def test_one_all_reduce_has_the_gradients_of_all_turns(launch):
     check(launch, 2, {loops.relay_and_replay: 1, turns_use_other_weights: 1})
 
@@ -169,7 +178,7 @@ def test_groups_that_are_smaller_than_a_replica(launch):
 
 @thorough
 def test_a_failed_turn_leaves_no_gradients(launch):
-    launch(compare_bytes, 2, [step_skipped_after_a_failed_turn], workers=4)
+    launch(compare_bytes, 2, [step_skipped_after_a_failed_turn, second_attempt], workers=4)
 
 
 def finalized_manually(job):
