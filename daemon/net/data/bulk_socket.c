@@ -18,19 +18,14 @@
 #include <zmq.h>
 
 #define HWM (2 * BULK_CREDITS) /* never reached by what a window allows */
-/* Of a connection, in the kernel, which doubles it, and allows 208 KiB if nobody has set more
- * (net.core.wmem_max). Stripes add to it. With 64 KiB libzmq's threads wake up more often, and need
- * 5 to 10 % more processor time; with 2 MiB the network's queues drop frames of others. With 128
- * KiB 4 hosts on two processors are 8 % faster at 10 Gbit/s, but 8 hosts 3 % slower at 1 Gbit/s. */
-#define SEND_BUFFER_BYTES (256 * 1024)
 
+/* Linux sizes the send buffer by the round trip. A fixed one would not fill a distant link. */
 static int socket_options(const struct bulk *bulk, void *socket)
 {
     const struct {
         int name, value;
     } options[] = {
         {ZMQ_SNDHWM, HWM},
-        {ZMQ_SNDBUF, SEND_BUFFER_BYTES},
         {ZMQ_RCVHWM, HWM * SEQSYNC_NODES_MAX},
         {ZMQ_LINGER, 0},
         {ZMQ_IMMEDIATE, 1},
