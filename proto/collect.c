@@ -3,6 +3,7 @@
 #include "proto/view.h"
 
 #define XXH_INLINE_ALL
+#include <seqsync/exchange.h>
 #include <string.h>
 #include <xxhash.h>
 
@@ -68,6 +69,21 @@ struct seqsync_view collect_view(const ProtobufCBinaryData *views, uint32_t i)
     return view;
 }
 
+bool collect_can_encode(uint32_t dtype)
+{
+    return dtype == SEQSYNC_F32 || dtype == SEQSYNC_BF16 || dtype == SEQSYNC_F16;
+}
+
+static bool has_valid_wire(const Seqsync__Worker__Collect *message)
+{
+    if (message->wire == SEQSYNC_WIRE_EXACT) {
+        return message->residual == 0;
+    }
+    return message->wire <= SEQSYNC_WIRE_INT8 &&
+           message->kind == SEQSYNC__WORKER__COLLECT_KIND__COLLECT_ALL_REDUCE &&
+           message->op == SEQSYNC_SUM && collect_can_encode(message->dtype);
+}
+
 const char *collect_check(const Seqsync__Worker__Collect *message)
 {
     const bool barrier = message->kind == SEQSYNC__WORKER__COLLECT_KIND__COLLECT_BARRIER;
@@ -85,6 +101,9 @@ const char *collect_check(const Seqsync__Worker__Collect *message)
     if (collect_reduces(message->kind) ? collect_check_op(message->dtype, message->op) != NULL
                                        : message->op != 0) {
         return "collect: no such operation";
+    }
+    if (!has_valid_wire(message)) {
+        return "collect: no such wire format";
     }
     if (message->group.len == 0 || message->group.len > COLLECT_GROUP_BYTES_MAX) {
         return "collect: a group of no ranks, or beyond all ranks";
@@ -196,7 +215,8 @@ uint64_t collect_all_reduce_count(const Seqsync__Worker__Collect *message)
 
 uint64_t collect_digest(const Seqsync__Worker__Collect *message, uint32_t rank)
 {
-    const uint64_t head[] = {(uint64_t)message->kind, message->dtype, message->op, message->root};
+    const uint64_t head[] = {(uint64_t)message->kind, message->dtype, message->op, message->root,
+                             message->wire};
     const ProtobufCBinaryData *views = &message->from_views;
     XXH3_state_t state;
 

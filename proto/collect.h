@@ -30,6 +30,9 @@
 /* NULL, or a static sentence. */
 const char *collect_check(const Seqsync__Worker__Collect *message);
 
+/* Whether a sum of @dtype can travel in bf16 or int8. */
+bool collect_can_encode(uint32_t dtype);
+
 /* NULL, or a static sentence why elements of @dtype cannot be reduced with @op. */
 const char *collect_check_op(uint32_t dtype, uint32_t op);
 

@@ -175,6 +175,8 @@ static bool job_metric(const Seqsync__Admin__Answer *answer, const Seqsync__Admi
          only_if(job->is_run, (double)job->split_batches)},
         {"job_summed_bytes_total", "Gradients of one rank of a run that the daemons have summed.",
          only_if(job->is_run, (double)job->summed_bytes)},
+        {"job_sent_bytes_total", "Data that this node has sent to others for the sums of a run.",
+         only_if(job->is_run, (double)job->sent_bytes)},
     };
 
     *ret = metrics[index % COUNT(metrics)];

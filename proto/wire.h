@@ -5,7 +5,7 @@
 #include <seqsync/types.h>
 
 /* Between daemons, and between seqctl and a daemon. Every change to their messages raises it. */
-#define WIRE_PROTOCOL 26
+#define WIRE_PROTOCOL 27
 /*
  * Between libseqsync and its daemon: messages, batches, plans and shared memory. Raising it locks
  * out every installed library; see "Changing the worker protocol" in
@@ -22,11 +22,12 @@
 #define WIRE_FEATURE_PAUSE UINT64_C(32)         /* PollPause and PausePolled */
 #define WIRE_FEATURE_REPORTS UINT64_C(64)       /* Report */
 #define WIRE_FEATURE_SIZES UINT64_C(128)        /* PlanCalls.least_size */
+#define WIRE_FEATURE_CODED UINT64_C(256)        /* Collect.wire and Collect.residual */
 /* All that this release supports. */
 #define WIRE_WORKER_FEATURES                                                                       \
     (WIRE_FEATURE_UNKNOWN_FIELDS | WIRE_FEATURE_ELASTIC | WIRE_FEATURE_WORKLOAD |                  \
      WIRE_FEATURE_CALLS | WIRE_FEATURE_TURNS | WIRE_FEATURE_PAUSE | WIRE_FEATURE_REPORTS |         \
-     WIRE_FEATURE_SIZES)
+     WIRE_FEATURE_SIZES | WIRE_FEATURE_CODED)
 
 /* A SEQPACKET datagram, which a socket's usual buffer takes. */
 #define WIRE_WORKER_FRAME_MAX (128 * 1024)

@@ -205,6 +205,19 @@ static int side_measure(struct seqsync__collect *collect, struct side *side, boo
     return 0;
 }
 
+const struct seqsync_buffer *seqsync__buffer_at(const struct seqsync_session *session,
+                                                const void *memory)
+{
+    const uintptr_t at = (uintptr_t)memory;
+    const struct seqsync_buffer *buffer = session->buffers;
+
+    while (buffer != NULL && (at < (uintptr_t)buffer->map.data ||
+                              at - (uintptr_t)buffer->map.data >= buffer->bytes)) {
+        buffer = buffer->next;
+    }
+    return buffer;
+}
+
 /*
  * Whether @memory is in a shared buffer of the session, as whole elements: offsets become those in
  * there. Or an error: it begins in one and does not end there.
@@ -214,12 +227,8 @@ static int side_find(const struct seqsync__collect *collect, struct side *side, 
 {
     struct seqsync_session *session = collect->session;
     const uintptr_t at = (uintptr_t)memory;
-    const struct seqsync_buffer *buffer = session->buffers;
+    const struct seqsync_buffer *buffer = seqsync__buffer_at(session, memory);
 
-    while (buffer != NULL && (at < (uintptr_t)buffer->map.data ||
-                              at - (uintptr_t)buffer->map.data >= buffer->bytes)) {
-        buffer = buffer->next;
-    }
     *ret_found = false;
     if (buffer == NULL) {
         return 0;
@@ -493,6 +502,9 @@ static int begin_send(struct seqsync__collect *collect, struct seqsync__slot *sl
     body.dtype = collect->dtype;
     body.op = collect->op;
     body.root = collect->root;
+    body.wire = collect->wire;
+    body.residual = collect->residual;
+    body.residual_offset = collect->residual_offset;
     body.tag = collect->tag;
     body.blocking = collect->blocking;
     body.group =

@@ -29,6 +29,9 @@ struct seqsync__collect {
     uint32_t dtype;
     uint32_t op;
     uint32_t root;
+    uint32_t wire;            /* enum seqsync_wire */
+    uint32_t residual;        /* the id of its buffer; 0 = none */
+    uint64_t residual_offset; /* in elements */
     uint64_t tag;
     enum seqsync__pool pool;
     const char *what;                       /* is waited for; borrowed until the wait returns */
@@ -43,6 +46,10 @@ struct seqsync__collect {
     uint32_t from_count;
     uint32_t to_count;
 };
+
+/* The shared buffer of the session in which @memory begins, or NULL. */
+const struct seqsync_buffer *seqsync__buffer_at(const struct seqsync_session *session,
+                                                const void *memory);
 
 /* 0 and an empty one; or an error, and nothing to free. */
 int seqsync__collect_init(struct seqsync__collect *collect, const char *call,

@@ -1,6 +1,7 @@
 /* What each kind of collective over a group reads and writes. */
 #include "client/lib/collect.h"
 
+#include <seqsync/version.h>
 #include <string.h>
 
 static int count_check(struct seqsync__collect *collect, int64_t count)
@@ -66,6 +67,48 @@ static int all_reduce(struct seqsync__collect *collect, const void *from, void *
     collect->from_count = 1;
     collect->to_count = 1;
     return count_check(collect, count);
+}
+
+/* Follows the check of @count. */
+static int residual_set(struct seqsync__collect *collect, const float *residual, uint64_t count)
+{
+    const struct seqsync_buffer *buffer = seqsync__buffer_at(collect->session, residual);
+    const uintptr_t at = (uintptr_t)residual, values = (uintptr_t)collect->from;
+
+    if (buffer == NULL || at % sizeof(float) != 0) {
+        return seqsync__collect_refuse(collect,
+                                       "residual is not an array of floats in a shared buffer");
+    }
+    const uint64_t first = (at - (uintptr_t)buffer->map.data) / sizeof(float);
+    const uint64_t room = buffer->bytes / sizeof(float) - first;
+    if (count > room) {
+        return seqsync__collect_refuse(
+            collect, "residual needs %llu elements, but only %llu lie before the end of its buffer",
+            (unsigned long long)count, (unsigned long long)room);
+    }
+    if (at < values + count * seqsync_dtype_bytes(collect->dtype) &&
+        values < at + count * sizeof(float)) {
+        return seqsync__collect_refuse(collect, "residual and values overlap");
+    }
+    collect->residual = buffer->id;
+    collect->residual_offset = first;
+    return 0;
+}
+
+static int coded_sum(struct seqsync__collect *collect, void *values, const float *residual,
+                     int64_t count, enum seqsync_dtype dtype, enum seqsync_wire wire)
+{
+    if (wire != SEQSYNC_WIRE_BF16 && wire != SEQSYNC_WIRE_INT8) {
+        return seqsync__collect_refuse(
+            collect, "wire is %d, not SEQSYNC_WIRE_BF16 (1) or SEQSYNC_WIRE_INT8 (2)", (int)wire);
+    }
+    if (!collect_can_encode(dtype)) {
+        return seqsync__collect_refuse(
+            collect, "dtype is %d, not SEQSYNC_F32, SEQSYNC_BF16 or SEQSYNC_F16", (int)dtype);
+    }
+    collect->wire = (uint32_t)wire;
+    const int r = all_reduce(collect, values, values, count, dtype, SEQSYNC_SUM);
+    return r != 0 || residual == NULL ? r : residual_set(collect, residual, (uint64_t)count);
 }
 
 static int reduce_scatter(struct seqsync__collect *collect, const void *from, void *to,
@@ -164,6 +207,42 @@ int seqsync_all_reduce_begin(struct seqsync_session *session, const struct seqsy
     const int r = seqsync__collect_init(&collect, __func__, session, group);
 
     return r != 0 ? r : begin(&collect, all_reduce(&collect, from, to, count, dtype, op), ret);
+}
+
+int seqsync_coded_sum_check(struct seqsync_session *session)
+{
+    const int r = seqsync__check(session);
+
+    if (r != 0) {
+        return r;
+    }
+    if (!session->registered) {
+        return seqsync__fail_unregistered(session);
+    }
+    if ((session->features & WIRE_FEATURE_CODED) == 0) {
+        return seqsync__fail(session, SEQSYNC_ERR_VERSION,
+                             "libseqsync %s asks for an encoded sum, which the daemon at %s does "
+                             "not support; upgrade seqsyncd",
+                             seqsync_version(), session->socket_path);
+    }
+    if (session->has_teams) {
+        return seqsync__fail(session, SEQSYNC_ERR_INVALID,
+                             "the job has too many nodes for an encoded sum; raise [peers] "
+                             "direct-nodes in seqsync.conf");
+    }
+    return 0;
+}
+
+int seqsync_coded_sum_begin(struct seqsync_session *session, const struct seqsync_group *group,
+                            void *values, float *residual, int64_t count, enum seqsync_dtype dtype,
+                            enum seqsync_wire wire, struct seqsync_collective **ret)
+{
+    struct seqsync__collect collect;
+    int r = seqsync_coded_sum_check(session);
+
+    r = r != 0 ? r : seqsync__collect_init(&collect, __func__, session, group);
+    return r != 0 ? r
+                  : begin(&collect, coded_sum(&collect, values, residual, count, dtype, wire), ret);
 }
 
 int seqsync_reduce_scatter_begin(struct seqsync_session *session, const struct seqsync_group *group,

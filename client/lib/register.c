@@ -232,6 +232,7 @@ int seqsync_session_register(struct seqsync_session *session,
     if (r != 0) {
         return r;
     }
+    session->has_teams = answer->registered->has_teams;
     const char *why = register_map(session, answer->registered, &fds);
     seqsync__fds_close(&fds);
     if (why != NULL) {

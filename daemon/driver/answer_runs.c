@@ -90,6 +90,8 @@ void answer_run(struct driver *driver, const struct job_view *view, Seqsync__Adm
     }
     job->is_run = true;
     add_totals(run, job);
+    const struct job *here = driver_job(driver, view->id); /* NULL if it has no rank on this node */
+    job->sent_bytes = here != NULL ? here->collect_sent_bytes : 0;
     if (view->state == JOB_RUNNING) {
         add_ranks(driver, run, view, job);
     } else if (owner == NULL && runs_is_paused(run, view)) {

@@ -36,6 +36,28 @@ static const char *take_buffer(const struct driver_worker *worker,
     return why;
 }
 
+/* Takes what an encoded sum has besides: NULL, or what is wrong. */
+static const char *take_codec(const struct driver_worker *worker,
+                              const Seqsync__Worker__Collect *message, struct collect_part *part)
+{
+    part->wire = message->wire;
+    if (message->wire != SEQSYNC_WIRE_EXACT && !teams_is_direct(&worker->job->teams)) {
+        return "it begins an encoded sum in a job on more nodes than direct-nodes";
+    }
+    if (message->residual == 0) {
+        return NULL;
+    }
+    struct buffer *buffer = driver_buffer_find(worker, message->residual);
+    const uint64_t room = buffer != NULL ? buffer->segment.bytes / sizeof(float) : 0;
+    if (buffer == NULL || message->residual_offset > room ||
+        collect_all_reduce_count(message) > room - message->residual_offset) {
+        return "the residual of its sum is not inside one of its buffers";
+    }
+    part->residual = buffer_ref(buffer);
+    part->residual_offset = message->residual_offset;
+    return NULL;
+}
+
 /* NULL and the part, or what is wrong; NULL and NULL: out of memory. */
 static const char *make_part(const struct driver_worker *worker,
                              const Seqsync__Worker__Collect *message, struct collect_part **ret)
@@ -67,6 +89,9 @@ static const char *make_part(const struct driver_worker *worker,
     }
     if (why == NULL) {
         why = take_buffer(worker, message, message->to, &message->to_views, &part->to);
+    }
+    if (why == NULL) {
+        why = take_codec(worker, message, part);
     }
     if (why != NULL) {
         collect_part_free(part);

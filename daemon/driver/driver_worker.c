@@ -221,6 +221,7 @@ static void reply_registered(struct driver *driver, struct driver_worker *worker
     registered.result_bytes = job->result.bytes;
     registered.short_bytes = job->shortway.bytes;
     registered.sums_bytes = job->sums.bytes;
+    registered.has_teams = !teams_is_direct(&job->teams);
     if (job->shortway.data != NULL) {
         fds[n++] = job->shortway.fd;
     }

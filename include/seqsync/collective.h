@@ -47,6 +47,7 @@
 #ifndef SEQSYNC_COLLECTIVE_H
 #define SEQSYNC_COLLECTIVE_H
 
+#include <seqsync/exchange.h>
 #include <seqsync/session.h>
 
 #ifdef __cplusplus
@@ -154,6 +155,31 @@ int seqsync_barrier(struct seqsync_session *session);
 int seqsync_all_reduce_begin(struct seqsync_session *session, const struct seqsync_group *group,
                              const void *from, void *to, int64_t count, enum seqsync_dtype dtype,
                              enum seqsync_op op, struct seqsync_collective **ret);
+
+/*
+ * Sums @count @values of f32, bf16 or f16 in place, and encodes what travels between nodes as
+ * @wire, which is SEQSYNC_WIRE_BF16 or SEQSYNC_WIRE_INT8 on all members. Each node's sum is rounded
+ * to that format, and so is the result. All members get equal bits. If they are on one node,
+ * nothing is encoded. A NaN or an infinity reaches all members; in int8, its 64 values become NaN.
+ *
+ * @residual is for error feedback: NULL, or @count floats in a shared buffer, which are 0 at first.
+ * It is added to the node's sum, and is then replaced by the node's error of rounding. Only that of
+ * the node's first member is used. Pass it again with the next sum of the same gradients, and clear
+ * it if you skip a step.
+ *
+ * Each node is also charged for its encoded share of the result. Errors are those of
+ * seqsync_coded_sum_check() too.
+ */
+int seqsync_coded_sum_begin(struct seqsync_session *session, const struct seqsync_group *group,
+                            void *values, float *residual, int64_t count, enum seqsync_dtype dtype,
+                            enum seqsync_wire wire, struct seqsync_collective **ret);
+
+/*
+ * Returns 0 if this job can have encoded sums. Not collective, and the job goes on after an error.
+ * VERSION: the daemon is too old. INVALID: the job has more nodes than direct-nodes in
+ * seqsync.conf(5) allows, which is 16 by default.
+ */
+int seqsync_coded_sum_check(struct seqsync_session *session);
 
 /*
  * @from holds counts[0] + counts[1] + ... elements, the same number on all members; the m-th member

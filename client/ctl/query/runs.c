@@ -40,10 +40,10 @@ json_t *runs_json(const Seqsync__Admin__Job *job)
     for (size_t i = 0; i < job->n_ranks; i++) {
         json_array_append_new(ranks, rank_json(job->ranks[i]));
     }
-    return json_pack("{s:I, s:I, s:I, s:I, s:o}", "batches", (json_int_t)job->batches,
+    return json_pack("{s:I, s:I, s:I, s:I, s:I, s:o}", "batches", (json_int_t)job->batches,
                      "split_batches", (json_int_t)job->split_batches, "summed_bytes",
-                     (json_int_t)job->summed_bytes, "peak_bytes", (json_int_t)job->peak_bytes,
-                     "ranks", ranks);
+                     (json_int_t)job->summed_bytes, "sent_bytes", (json_int_t)job->sent_bytes,
+                     "peak_bytes", (json_int_t)job->peak_bytes, "ranks", ranks);
 }
 
 void runs_cells(struct table *table, const Seqsync__Admin__Job *job)
@@ -69,6 +69,15 @@ const char *runs_summary(char *out, size_t size, const Seqsync__Admin__Job *job)
              100 * share(job->split_batches, job->batches),
              text_bytes(summed, sizeof(summed), job->summed_bytes),
              text_bytes(peak, sizeof(peak), job->peak_bytes));
+    return out;
+}
+
+const char *runs_sent(char *out, size_t size, const Seqsync__Admin__Job *job)
+{
+    char sent[32];
+
+    snprintf(out, size, "this node has sent %s to others for these sums",
+             text_bytes(sent, sizeof(sent), job->sent_bytes));
     return out;
 }
 

@@ -16,6 +16,9 @@ void runs_cells(struct table *table, const Seqsync__Admin__Job *job);
 /* Writes a run's rate, share of split batches, summed bytes and peak as one line. Returns @out. */
 const char *runs_summary(char *out, size_t size, const Seqsync__Admin__Job *job);
 
+/* Writes the bytes that the node has sent for a run as one line. Returns @out. */
+const char *runs_sent(char *out, size_t size, const Seqsync__Admin__Job *job);
+
 /* Prints the table of a run's ranks. */
 int runs_print(const struct ctl *ctl, const Seqsync__Admin__Job *job, struct error *error);
 

@@ -288,6 +288,9 @@ static void shards_title(const struct ctl *ctl, const Seqsync__Admin__Shards *sh
     if (job->is_run) {
         char summary[WIDTH];
         title_line(ctl, "%s", runs_summary(summary, sizeof(summary), job));
+        if (job->summed_bytes > 0 && job->sent_bytes > 0) {
+            title_line(ctl, "%s", runs_sent(summary, sizeof(summary), job));
+        }
     }
     if (job->part_of[0] != '\0') {
         title_line(ctl, "part of %s, which has the script's steps and rank numbers", job->part_of);

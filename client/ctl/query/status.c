@@ -114,6 +114,9 @@ static void status_text(const struct ctl *ctl, const status_t *status)
         char summary[128];
         fprintf(out, " run       %s   %s   step %llu\n           %s\n", run->name, job_state(run),
                 (unsigned long long)run->step, runs_summary(summary, sizeof(summary), run));
+        if (run->summed_bytes > 0 && run->sent_bytes > 0) {
+            fprintf(out, "           %s\n", runs_sent(summary, sizeof(summary), run));
+        }
     }
     fprintf(out, " arena     %s of %s  %s %.0f%%\n", text_bytes(a, sizeof(a), status->arena_bytes),
             text_bytes(b, sizeof(b), status->arena_limit_bytes),

@@ -443,9 +443,10 @@ void fail_collective_differs(struct job_end *ret, const struct roster *roster,
     const bool majority = rank_set_next(others, 0) != RANK_SET_END;
     struct text text;
 
-    fail_begin(ret, SEQSYNC_ERR_INVALID, only(odd), only_node(odd, roster), &text,
-               "call the same collective, with the same type, operation, root and counts, on every "
-               "rank of the group");
+    fail_begin(
+        ret, SEQSYNC_ERR_INVALID, only(odd), only_node(odd, roster), &text,
+        "call the same collective, with the same type, operation, wire format, root and counts, "
+        "on every rank of the group");
     text_ranks_at(&text, odd, roster);
     text_add(&text,
              majority ? " called another collective than " : " called different collectives");

@@ -22,6 +22,14 @@ uint64_t collect_piece_elements(const struct collect_stream *stream, uint32_t pi
     return left < stream->piece_elements ? left : stream->piece_elements;
 }
 
+size_t collect_piece_bytes(const struct collect_stream *stream, uint32_t piece)
+{
+    const uint64_t elements = collect_piece_elements(stream, piece);
+
+    return stream->codec == CODEC_F32 ? elements * stream->element_bytes
+                                      : codec_bytes(stream->codec, elements);
+}
+
 /* Goes through the spans that a piece covers. */
 struct walk {
     const struct collect_stream *stream;
@@ -186,6 +194,10 @@ static void sum_span(struct collect_work *work, const struct walk *walk,
 void collect_piece_sum(struct collect_work *work, const struct collect_stream *stream,
                        uint32_t piece, const uint8_t *const *froms, uint32_t node_count)
 {
+    if (stream->codec != CODEC_F32) {
+        collect_coded_sum(work, stream, piece, froms, node_count);
+        return;
+    }
     for (struct walk walk = walk_piece(stream, piece); walk_next(&walk);) {
         sum_span(work, &walk, froms, node_count);
     }
@@ -215,7 +227,7 @@ uint8_t *collect_piece_source(const struct collect_work *work, const struct coll
     struct walk walk = walk_piece(stream, piece);
     const struct seqsync_view *view;
 
-    if (!walk_whole(&walk)) {
+    if (stream->codec != CODEC_F32 || !walk_whole(&walk)) {
         return NULL;
     }
     if (stream->kind == COLLECT_SUM) {
@@ -246,7 +258,7 @@ uint8_t *collect_piece_target(const struct collect_work *work, const struct coll
 {
     struct walk walk = walk_piece(stream, piece);
 
-    if (stream->kind == COLLECT_SUM || !walk_whole(&walk)) {
+    if (stream->kind == COLLECT_SUM || stream->codec != CODEC_F32 || !walk_whole(&walk)) {
         return NULL;
     }
     for (uint32_t m = 0; m < work->member_count; m++) {
@@ -263,6 +275,10 @@ void collect_piece_pack(struct collect_work *work, const struct collect_stream *
     const struct seqsync_view *view;
     struct buffer *buffer;
 
+    if (stream->codec != CODEC_F32) {
+        collect_coded_pack(work, stream, piece, to);
+        return;
+    }
     for (struct walk walk = walk_piece(stream, piece); walk_next(&walk);) {
         if (stream->kind == COLLECT_SUM) {
             sum_members(work, stream, walk.span, walk.first, walk.count, to + walk.offset);
@@ -277,6 +293,10 @@ void collect_piece_pack(struct collect_work *work, const struct collect_stream *
 void collect_piece_take(struct collect_work *work, const struct collect_stream *stream,
                         uint32_t piece, const uint8_t *from)
 {
+    if (stream->codec != CODEC_F32) {
+        collect_coded_take(work, stream, piece, from);
+        return;
+    }
     for (struct walk walk = walk_piece(stream, piece); walk_next(&walk);) {
         for (uint32_t m = 0; m < work->member_count; m++) {
             const struct collect_part *part = work->parts[m];

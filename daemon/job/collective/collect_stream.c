@@ -8,6 +8,7 @@
 
 #define PIECE_ELEMENTS_LEAST (COLLECT_WINDOWS_BYTES / SEQSYNC_NODES_MAX / 2 / sizeof(int64_t))
 
+_Static_assert(COLLECT_LINE_BYTES % CODEC_BLOCK == 0, "a slice begins with a block of a codec");
 _Static_assert(COLLECT_ELEMENTS_MAX / PIECE_ELEMENTS_LEAST < UINT32_MAX / SEQSYNC_LOCAL_RANKS_MAX,
                "the pieces of a stream can be counted");
 
@@ -198,6 +199,12 @@ static int stream_open(const struct collect_work *work, struct collect_stream *s
     stream->element_bytes = kind == COLLECT_SUM ? wire->sum_bytes : work->element_bytes;
     /* Of sums and their results alike. */
     stream->piece_elements = wire->piece_bytes / wire->sum_bytes;
+    stream->codec = (enum codec)work->parts[0]->wire;
+    if (stream->codec != CODEC_F32) {
+        assert(teams_is_direct(&wire->teams)); /* the driver has checked that of the whole job */
+        const size_t block_bytes = codec_bytes(CODEC_BF16, CODEC_BLOCK); /* of the larger codec */
+        stream->piece_elements = wire->piece_bytes / block_bytes * CODEC_BLOCK;
+    }
     stream->spans = calloc(givers * takers, sizeof(*stream->spans));
     if (stream->spans == NULL) {
         return err_origin(-ENOMEM);

@@ -11,16 +11,21 @@
 
 size_t collect_slot_bytes(const struct collect_stream *stream)
 {
-    const uint64_t elements =
-        stream->elements < stream->piece_elements ? stream->elements : stream->piece_elements;
-
-    return (elements * stream->element_bytes + COLLECT_LINE_BYTES - 1) / COLLECT_LINE_BYTES *
+    return (collect_piece_bytes(stream, 0) + COLLECT_LINE_BYTES - 1) / COLLECT_LINE_BYTES *
            COLLECT_LINE_BYTES;
 }
 
 static uint32_t slot_count(const struct collect_wire *wire, const struct collect_in *in)
 {
     return in->piece_count < wire->window ? in->piece_count : wire->window;
+}
+
+/* Of work->coded_result. Sums come first, and each has this node's slice. */
+static size_t coded_result_bytes(const struct collect_wire *wire)
+{
+    const struct collect_stream *own = wire->in_count > 0 ? &wire->ins[0].stream : NULL;
+
+    return own != NULL && own->codec != CODEC_F32 ? codec_bytes(own->codec, own->elements) : 0;
 }
 
 /* Piece by piece: malloc() keeps blocks of that size, but would map all of them together anew for
@@ -42,6 +47,12 @@ static int memory_allocate(struct collect_work *work, size_t packer_bytes, size_
         wire->packers[i] = (struct collect_packer){
             .work = work, .memory = aligned_alloc(COLLECT_LINE_BYTES, packer_bytes)};
         if (wire->packers[i].memory == NULL) {
+            return err_origin(-ENOMEM);
+        }
+    }
+    if (coded_result_bytes(wire) > 0) {
+        work->coded_result = malloc(coded_result_bytes(wire));
+        if (work->coded_result == NULL) {
             return err_origin(-ENOMEM);
         }
     }
@@ -73,7 +84,7 @@ static int memory_open(struct collect_work *work)
     wire->packer_count = pieces < COLLECT_PACKERS_MAX ? (uint32_t)pieces : COLLECT_PACKERS_MAX;
     bytes += wire->packer_count * packer_bytes;
     const size_t relay_bytes = wire->relay != NULL ? collect_relay_bytes(wire->relay) : 0;
-    bytes += relay_bytes;
+    bytes += relay_bytes + coded_result_bytes(wire);
     if (bytes == 0) {
         return 0;
     }
@@ -117,8 +128,7 @@ int collect_expect_piece(struct collect_in *in, uint32_t piece)
     const struct bulk_key key = key_of(work, in->node, in->part, slot);
     uint8_t *target = collect_piece_target(work, &in->stream, piece);
     const struct bulk_piece to = {target != NULL ? target : in->slots[slot],
-                                  collect_piece_elements(&in->stream, piece) *
-                                      in->stream.element_bytes};
+                                  collect_piece_bytes(&in->stream, piece)};
 
     in->data[slot] = to.data;
     if (target != NULL) {
@@ -250,5 +260,7 @@ void collect_wire_free(struct collect_work *work)
     free(wire->relay_memory);
     free(wire->tables);
     free(wire);
+    free(work->coded_result);
+    work->coded_result = NULL;
     work->wire = NULL;
 }

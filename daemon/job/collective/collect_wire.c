@@ -57,6 +57,7 @@ int collect_send(struct collect_work *work, uint32_t node, uint32_t part, uint32
                                        .kind = BULK_COLLECT,
                                        .flags = atomic_load(&work->overflow) ? BULK_NONFINITE : 0};
 
+    work->job->collect_sent_bytes += bytes;
     return err_trace(
         job_send_bytes(work->job, &header, wire->nodes[node], data, bytes, sent, owner));
 }
@@ -77,7 +78,7 @@ static void packer_run(struct lane_job *lane)
 {
     struct collect_packer *packer = (struct collect_packer *)(void *)lane;
 
-    if (packer->buffer == NULL) {
+    if (packer->data == packer->memory) {
         collect_piece_pack(packer->work, &packer->out->stream, packer->piece, packer->memory);
     }
 }
@@ -99,6 +100,11 @@ static size_t packer_choose(struct collect_packer *packer)
 {
     const struct collect_stream *stream = &packer->out->stream;
     struct buffer *buffer = NULL;
+
+    if (stream->codec != CODEC_F32 && stream->kind == COLLECT_MOVE) {
+        packer->data = collect_coded_result(packer->work, stream, packer->piece);
+        return 0;
+    }
     uint8_t *source = is_awaited(packer->work, packer->out, packer->piece)
                           ? collect_piece_source(packer->work, stream, packer->piece, &buffer)
                           : NULL;
@@ -211,9 +217,7 @@ static void packer_done(struct lane_job *lane)
     }
     if (r == 0) {
         r = collect_send(work, out->node, out->part, packer->piece, packer->data,
-                         collect_piece_elements(&out->stream, packer->piece) *
-                             out->stream.element_bytes,
-                         packer_sent, packer);
+                         collect_piece_bytes(&out->stream, packer->piece), packer_sent, packer);
     }
     if (r < 0) {
         out_of_memory(work);

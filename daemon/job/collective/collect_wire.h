@@ -72,8 +72,8 @@ struct collect_packer {
     struct collect_out *out; /* NULL = idle */
     uint32_t piece;
     uint8_t *memory;
-    uint8_t *data;         /* what is sent: in memory, or in buffer */
-    struct buffer *buffer; /* a member's, with a reference; NULL = the piece is packed */
+    uint8_t *data;         /* what is sent: in memory, in buffer, or in work->coded_result */
+    struct buffer *buffer; /* a member's, with a reference; NULL = the piece is not in one */
 };
 
 /* Of the group, by place. */

@@ -10,6 +10,7 @@
 #define SEQSYNC_IO_COLLECT_WORK_H
 
 #include "daemon/job/state/job_state.h"
+#include "daemon/math/codec.h"
 
 #include <stdatomic.h>
 
@@ -51,6 +52,7 @@ struct collect_work {
     atomic_bool overflow;
     uint64_t received_bytes;
     struct collect_wire *wire; /* NULL = all members are here */
+    uint8_t *coded_result;     /* this node's slice of an encoded sum, as it travels; or NULL */
 };
 
 /* ---- job_collect.c ---- */
@@ -114,7 +116,8 @@ enum collect_stream_kind {
 /* A run of elements from one node to another. */
 struct collect_stream {
     enum collect_stream_kind kind;
-    size_t element_bytes; /* on the wire */
+    size_t element_bytes; /* on the wire, unless it is encoded */
+    enum codec codec;     /* CODEC_F32 = it is not */
     uint32_t span_count;
     struct collect_span *spans;
     uint64_t elements;
@@ -122,6 +125,9 @@ struct collect_stream {
 };
 
 uint64_t collect_piece_elements(const struct collect_stream *stream, uint32_t piece);
+
+/* What a piece takes on the wire. */
+size_t collect_piece_bytes(const struct collect_stream *stream, uint32_t piece);
 
 /* Where a piece that goes already lies, contiguous and as it travels, and in which buffer; or NULL.
  */
@@ -146,5 +152,18 @@ void collect_piece_take(struct collect_work *work, const struct collect_stream *
  */
 void collect_piece_sum(struct collect_work *work, const struct collect_stream *stream,
                        uint32_t piece, const uint8_t *const *froms, uint32_t node_count);
+
+/* ---- collect_coded.c: the last three for an encoded stream ---- */
+
+void collect_coded_pack(const struct collect_work *work, const struct collect_stream *stream,
+                        uint32_t piece, uint8_t *to);
+void collect_coded_take(const struct collect_work *work, const struct collect_stream *stream,
+                        uint32_t piece, const uint8_t *from);
+void collect_coded_sum(const struct collect_work *work, const struct collect_stream *stream,
+                       uint32_t piece, const uint8_t *const *froms, uint32_t node_count);
+
+/* Where a piece of this node's slice lies once it is summed. */
+uint8_t *collect_coded_result(const struct collect_work *work, const struct collect_stream *stream,
+                              uint32_t piece);
 
 #endif

@@ -38,6 +38,7 @@ struct collect_part *collect_part_free(struct collect_part *part)
     if (part != NULL) {
         buffer_unref(part->from);
         buffer_unref(part->to);
+        buffer_unref(part->residual);
         free(part);
     }
     return NULL;

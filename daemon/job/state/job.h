@@ -60,6 +60,9 @@ struct collect_part {
     uint32_t to_count;
     struct buffer *from; /* referenced; NULL where there are no elements */
     struct buffer *to;
+    uint32_t wire;               /* enum seqsync_wire, which has the values of enum codec */
+    struct buffer *residual;     /* referenced; NULL = none */
+    uint64_t residual_offset;    /* in elements */
     struct seqsync_view views[]; /* from, then to; all inside their buffers */
 };
 
@@ -151,14 +154,15 @@ struct job {
     uint32_t local_count;
     uint32_t members[SEQSYNC_NODES_MAX]; /* nodes with ranks of the job, ascending */
     uint32_t member_count;
-    uint32_t member;          /* our place among them */
-    uint32_t direct_nodes;    /* beyond so many, nodes form teams */
-    uint32_t bulk_stripes;    /* that links are taken to have: not what this node has */
-    struct teams teams;       /* of members */
-    struct teams_links links; /* ours; places among members */
-    uint32_t refs;            /* in flight, and 1 until job_end() */
-    _Atomic bool ending;      /* lanes look at it before long work */
-    bool drain;               /* ending: see job_end() */
+    uint32_t member;             /* our place among them */
+    uint32_t direct_nodes;       /* beyond so many, nodes form teams */
+    uint32_t bulk_stripes;       /* that links are taken to have: not what this node has */
+    struct teams teams;          /* of members */
+    struct teams_links links;    /* ours; places among members */
+    uint64_t collect_sent_bytes; /* by this node to others, for collectives */
+    uint32_t refs;               /* in flight, and 1 until job_end() */
+    _Atomic bool ending;         /* lanes look at it before long work */
+    bool drain;                  /* ending: see job_end() */
     bool admitted;
     bool planned; /* the memory below fits the plan and its layouts */
 

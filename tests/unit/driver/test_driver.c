@@ -599,6 +599,13 @@ static void spoil(struct alone *alone, int how)
     case 8:
         alone->from = alone->to = (struct seqsync_view){0, {1, 2, 3}, {0, 10, 1}};
         break;
+    case 11:
+    case 12:
+    case 13:
+        alone->body.wire = SEQSYNC_WIRE_INT8;
+        alone->body.residual = how == 11 ? 99 : alone->body.to;
+        alone->body.residual_offset = how == 12 ? 1 : how == 13 ? UINT64_MAX : 0;
+        break;
     default:
         alone->body.kind = SEQSYNC__WORKER__COLLECT_KIND__COLLECT_ALL_TO_ALL;
         alone->body.op = 0;
@@ -611,11 +618,20 @@ static void spoil(struct alone *alone, int how)
 
 static void a_collective_that_does_not_fit_its_buffers_is_refused(void **state)
 {
-    static const char *const texts[] = {
-        "not inside its buffer", "not inside its buffer", "not inside its buffer",
-        "does not have",         "not inside its buffer", "not in",
-        "number of views",       "than it takes",         "no range",
-        "an element twice",      "more elements"};
+    static const char *const texts[] = {"not inside its buffer",
+                                        "not inside its buffer",
+                                        "not inside its buffer",
+                                        "does not have",
+                                        "not inside its buffer",
+                                        "not in",
+                                        "number of views",
+                                        "than it takes",
+                                        "no range",
+                                        "an element twice",
+                                        "more elements",
+                                        "residual",
+                                        "residual",
+                                        "residual"};
     struct driver_fixture *d = *state;
     struct alone alone;
     uint32_t from, to;
