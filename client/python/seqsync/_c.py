@@ -290,6 +290,8 @@ _SIGNATURES = {
     "broadcast": "i:ppipli",
     "barrier_among": "i:pp",
     "all_reduce_begin": "i:ppppliip",
+    "coded_sum_begin": "i:ppppliip",
+    "coded_sum_check": "i:p",
     "reduce_scatter_begin": "i:pppppiip",
     "all_gather_begin": "i:ppppppip",
     "all_to_all_begin": "i:ppppppip",

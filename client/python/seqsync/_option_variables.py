@@ -18,6 +18,7 @@ SKIP_PADDING = "SEQSYNC_SKIP_PADDING"
 SPLIT_ABOVE = "SEQSYNC_SPLIT_ABOVE"
 SPLIT_CALLS = "SEQSYNC_SPLIT_CALLS"
 SPLIT_PREDICTIONS = "SEQSYNC_SPLIT_PREDICTIONS"  # `parallelize(trainer)` reads it too
+_CODECS = "bf16", "int8"
 
 
 def values() -> dict[str, str]:
@@ -72,17 +73,37 @@ def skips_padding() -> bool | None:
     return text == "1" if text else None
 
 
-def daemon_sums() -> bool:
-    """Returns False if the user wants Gloo to sum DDP's gradients under SEQSYNC_SPLIT."""
-    text = values()[DAEMON_SUMS]
-    if text not in ("", "0", "1"):
-        raise Error(f"{DAEMON_SUMS} is {text!r}; set it to 1 or 0, or unset it", "CONFIG")
-    return text != "0"
+def daemon_sums() -> str:
+    """Returns whether the daemons sum DDP's gradients: "0", "1", a codec, or "" for the default."""
+    text = os.environ.get(DAEMON_SUMS, "").strip()
+    if text not in ("", "0", "1", *_CODECS):
+        raise Error(
+            f"{DAEMON_SUMS} is {text!r}; set it to 0, 1, bf16 or int8, or unset it", "CONFIG"
+        )
+    return text
 
 
-def warn_of_unused_threshold() -> None:
+def codec() -> str:
+    """Returns the format that the user wants between nodes, or "" for exact sums."""
+    text = os.environ.get(DAEMON_SUMS, "").strip()
+    return text if text in _CODECS else ""
+
+
+def asks_for_daemon_sums() -> bool:
+    return values()[DAEMON_SUMS] not in ("", "0")
+
+
+def warn_if_split_is_needed() -> None:
+    """Names the variables that do nothing without SEQSYNC_SPLIT."""
     if text := values()[SPLIT_ABOVE]:
         warn(f"{SPLIT_ABOVE}={text} had no effect, since SEQSYNC_SPLIT is not set")
+    warn_of_unused_sums("SEQSYNC_SPLIT is not set")
+
+
+@functools.lru_cache(maxsize=8)
+def warn_of_unused_sums(reason: str) -> None:
+    if asks_for_daemon_sums():
+        warn(f"{DAEMON_SUMS}={values()[DAEMON_SUMS]} had no effect, since {reason}")
 
 
 @functools.lru_cache(maxsize=8)
@@ -96,3 +117,4 @@ def warn_if_set(reason: str) -> None:
 
 def warn_if_overruled() -> None:
     warn_if_set("the script calls parallelize; pass keep_attention and tile_tokens to that call")
+    warn_of_unused_sums("the script calls parallelize; pass wire_format to that call")

@@ -49,6 +49,10 @@ _EXIT_SECONDS = 5.0
 _LOCK_SECONDS = 0.2  # between two looks at whether the job still runs
 _VOTE = 255  # what the run's thread brings to a meeting
 _OWN_FAILURES = *_c.SHORTAGES, "TIMEOUT", "CHECKSUM"  # also in daemon/driver/runs.c
+_CODEC_OBSTACLES = {
+    "VERSION": "seqsyncd is too old for that and needs an upgrade",
+    "INVALID": "the run has more nodes than direct-nodes in seqsync.conf allows, 16 by default",
+}
 
 on_poll: list[Callable[[Session], None]] = []
 summed_bytes = 0
@@ -111,6 +115,19 @@ def _gather_bytes(session: Session, data: bytes, sizes: list[int]) -> bytes:
 def local_ranks() -> int:
     """Returns the number of ranks on this node."""
     return _run.nodes.count(_run.nodes[_run.session.rank]) if _run else 1
+
+
+def spans_nodes() -> bool:
+    return bool(_run and _run.spans_nodes)
+
+
+def is_first_on_node() -> bool:
+    return bool(_run and _run.nodes.index(_run.nodes[_run.session.rank]) == _run.session.rank)
+
+
+def why_no_codec() -> str:
+    """Returns why the daemons cannot encode sums in the run's job, or "". All ranks agree."""
+    return _run.why_no_codec if _run else ""
 
 
 def node_size() -> int:
@@ -186,6 +203,8 @@ class _RunJob:
         session.ledger.close()  # its waits are no part of a deadlock of the script
         self.session = session
         self.nodes = self._gather_numbers(session.query("session_node", session))  # of each rank
+        self.spans_nodes = len(set(self.nodes)) > 1
+        self.why_no_codec = self._check_codecs()
         self.number = self._agree_on_number()  # 0 once the job has ended
         self.is_asked_to_pause = False
         limit = _SERVICE_SECONDS if session.is_on_shared_daemon else _PRIVATE_SECONDS
@@ -310,10 +329,17 @@ class _RunJob:
             session.ledger.forget_unfinished(tallies)
             with contextlib.suppress(Error):  # its next use raises that error
                 session.reconnect(lambda: self.session.call("collective_check", self.session))
+        self.why_no_codec = self._check_codecs()  # The daemons may be of another release now.
         self.number = self._agree_on_number()  # which fails if a daemon was lost again
         gate.open(self._timeout, has_restarted=not gate.is_passable())
         self._say("goes on with the restarted daemon" if names else "goes on")
         return True
+
+    def _check_codecs(self) -> str:
+        if not self.spans_nodes:
+            return "all ranks are on one node"
+        status = self.session.query("coded_sum_check", self.session)
+        return _CODEC_OBSTACLES.get(_c.function("status_name")(status).decode(), "")
 
     def _agree_on_number(self) -> int:
         return 1 + self._gather_numbers(int.from_bytes(os.urandom(4), "little"))[0]

@@ -41,7 +41,7 @@ def install() -> None:
     # seqsync-run ends without exit handlers, so its rank 0 must warn in its place.
     after_import("seqsync.run", lambda module: tree.exclude_children())
     if not names:
-        atexit.register(_warn_if_unused, tree, _option_variables.warn_of_unused_threshold)
+        atexit.register(_warn_if_unused, tree, _option_variables.warn_if_split_is_needed)
         atexit.register(
             _warn_if_unused, tree, lambda: _option_variables.warn_if_set(_NEEDS_VARIABLE)
         )

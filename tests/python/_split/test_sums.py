@@ -24,6 +24,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 import seqsync
 from seqsync import _run_job
 from seqsync._holds import gate
+from seqsync.torch._transport import daemon_sum
 
 pytestmark = pytest.mark.slow
 
@@ -166,13 +167,15 @@ def test_the_variable_keeps_gloo(launch, monkeypatch):
 
 
 @thorough
-@pytest.mark.parametrize("values", [("0", "1"), ("gloo", "gloo")])
-def test_unequal_or_wrong_values(launch, values):
+@pytest.mark.parametrize("values", [("0", "1"), ("bf16", "int8"), ("fp8", "fp8")])
+@pytest.mark.parametrize("wrapper", ["DDP", pytest.param("FSDP2", marks=prerelease)])
+def test_unequal_or_wrong_values(launch, values, wrapper):
     def main():
         os.environ["SEQSYNC_DAEMON_SUMS"] = values[dist.get_rank()]
         set_variable(2)
-        with pytest.raises(seqsync.Error, match="SEQSYNC_DAEMON_SUMS"):
-            run(usual, "DDP")
+        with pytest.raises(seqsync.Error, match="SEQSYNC_DAEMON_SUMS") as caught:
+            run(usual, wrapper)
+        assert "fp8" not in values or "set it to 0, 1, bf16 or int8" in str(caught.value)
 
     launch(main)
 
@@ -262,7 +265,8 @@ def test_a_sum_survives_the_crash_of_a_daemon(launch, tmp_path, node):
             if name == "collective_wait" and calls.count(name) == 3 and dist.get_rank() == 0:
                 service.restart(node, signal.SIGKILL)
 
-        with mock.patch.object(session, "call", call_and_crash):
+        small_chunks = mock.patch.object(daemon_sum, "_LINK_CHUNK_BYTES", 1 << 20)
+        with mock.patch.object(session, "call", call_and_crash), small_chunks:
             assert 0.3 < summed_share(torch.float32) < 1
 
     def main():

@@ -54,6 +54,17 @@ def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place, c
     assert not re.search("/|trainer|a-secret", json.dumps(report))
 
 
+@pytest.mark.thorough
+@pytest.mark.slow
+def test_a_codec_is_measured_in_a_run_of_its_own(start, finish, place):
+    place.environment["SEQSYNC_DAEMON_SUMS"] = "int8"
+    output = finish(start(*TORCHRUN, TRAINER), 0)
+    assert "This is with exact sums. SEQSYNC_DAEMON_SUMS=int8 changes the weights: with" in output
+    report = report_in(place)
+    assert all(step["gradient_difference"] < 1e-5 for step in report["runs"][1]["steps"])
+    assert 1e-4 < report["codec"]["gradient_difference"] < 0.1
+
+
 @pytest.mark.prerelease
 @pytest.mark.slow
 @pytest.mark.parametrize(

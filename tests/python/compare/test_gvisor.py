@@ -17,7 +17,7 @@ def test_two_ranks_find_that_they_share_a_node(monkeypatch):
         patch.setattr(Path, "read_text", missing)
         patch.setattr(os.path, "islink", lambda path: not path.endswith("/mnt"))
         patch.setattr(os, "readlink", lambda path: f"net:[{next(numbers)}]")
-        first, second = (DaemonLaunch(0, 1, None, 1)._describe()["node"] for _ in range(2))
+        first, second = (DaemonLaunch(0, 1, None, 1).describe()["node"] for _ in range(2))
         mark = supervisor.lock_mark()
     assert first == second
     assert os.uname().nodename in first and os.uname().nodename in mark

@@ -237,10 +237,11 @@ def installed(command):
         ("python tool.py 'RANK=0 python loop.py; RANK=1 python loop.py'", 0, 1),
         ("python tool.py 'RANK=2 python loop.py; RANK=3 python loop.py'", 0, 0),
         ("SEQSYNC_CP_SIZE= SEQSYNC_TILE_TOKENS=64 python loop.py", 0, 1),
+        ("SEQSYNC_CP_SIZE= SEQSYNC_DAEMON_SUMS=int8 python loop.py", 0, 1),
         (f"{installed('seqctl')} run -w 2 -- python loop.py", 0, 1),
         (f"{installed('seqsync-run')} --nproc-per-node 2 loop.py", 0, 1),
     ],
-    ids="python rank-1 failure fork node-0 node-1 option-alone seqctl seqsync-run".split(),
+    ids="python rank-1 failure fork node-0 node-1 option-alone sums seqctl seqsync-run".split(),
 )
 def test_a_run_without_a_trainer_warns_once(place, command, status, warnings):
     (place.folder / "torch.py").touch()  # Only the name matters, and the real one takes seconds.

@@ -249,35 +249,49 @@ def _leaders(ranks: list[dict[str, str]]) -> list[int]:
     return leaders
 
 
+def _network_of(store: Any) -> dict[str, str]:
+    """Describes this rank's network, and its address on the route to the host of `store`."""
+    store = innermost(store)
+    host = getattr(store, "host", None)
+    master = host if host and host != LOOPBACK else os.environ.get("MASTER_ADDR", host)
+    return {
+        "network": f"{boot_id()} {_namespace('net')}",
+        "address": _address_towards(master or socket.gethostname()) if store else "",
+    }
+
+
+def listening_address(ranks: list[dict[str, str]], rank: int) -> str:
+    """The address at which the other `ranks` reach this `rank`, or "" if none is known."""
+    if chosen := os.environ.get("SEQSYNC_ADDRESS"):
+        return chosen
+    if len({r["network"] for r in ranks}) == 1:
+        return LOOPBACK
+    # On the host that MASTER_ADDR names, the name often resolves to a loopback address.
+    public = [r["address"] for r in [ranks[rank], *ranks] if _is_public(r["address"])]
+    return _address_towards(public[0]) if public else ""
+
+
+def agree_on_address(store: Any, rank: int, size: int) -> str:
+    """Returns the address at which a private daemon would listen, or "". Collective."""
+    store.set(f"network/{rank}", json.dumps(_network_of(store)))
+    return listening_address([json.loads(store.get(f"network/{x}")) for x in range(size)], rank)
+
+
 class DaemonLaunch(Rendezvous):
     """A meeting in which the lowest rank of each node starts that node's private daemon."""
 
-    def _describe(self) -> dict[str, str]:
-        store = innermost(self.store)
-        host = getattr(store, "host", None)
-        master = host if host and host != LOOPBACK else os.environ.get("MASTER_ADDR", host)
-        network = f"{boot_id()} {_namespace('net')}"
+    def describe(self) -> dict[str, str]:
+        description = _network_of(self.store)
+        network = description["network"]
         files = f"{_namespace('mnt')} {os.getuid()}"
         machine = f"{network} {os.getuid()} {os.environ.get('GROUP_RANK')}"
-        return {
+        return description | {
             "nonce": os.urandom(8).hex(),
             "host": socket.gethostname(),
-            "network": network,
             "node": f"{network} {files} {os.environ.get('GROUP_RANK')}",
             "machine": machine,
             "directory": f"{machine} {_directory_identity()}",
-            "address": _address_towards(master or socket.gethostname()) if store else "",
         }
-
-    def _address(self, ranks: list[dict[str, str]]) -> str:
-        """The address at which this node's daemon listens, or "" if none is known."""
-        if chosen := os.environ.get("SEQSYNC_ADDRESS"):
-            return chosen
-        if len({r["network"] for r in ranks}) == 1:
-            return LOOPBACK
-        # On the host that MASTER_ADDR names, the name often resolves to a loopback address.
-        public = [r["address"] for r in [ranks[self.rank], *ranks] if _is_public(r["address"])]
-        return _address_towards(public[0]) if public else ""
 
     def _settings(self, node: int, address: str | None) -> dict[str, Any]:
         """The first request to a supervisor."""
@@ -303,7 +317,7 @@ class DaemonLaunch(Rendezvous):
     def run(self) -> str:
         """Returns the directory of this node's daemon once all daemons are ready."""
         self._watch_for_shared()
-        ranks = self._meet(self._describe())
+        ranks = self._meet(self.describe())
         self.watch = lambda: None
         self._check_kinds(ranks)
         leader_of = _leaders(ranks)
@@ -311,7 +325,7 @@ class DaemonLaunch(Rendezvous):
         leader = leader_of[self.rank]
         self._warn_of_containers([ranks[x] for x in leaders])
         supervisor = start_supervisor() if self.rank == leader else None
-        address = self._address(ranks) if len(leaders) > 1 else None
+        address = listening_address(ranks, self.rank) if len(leaders) > 1 else None
         request = self._settings(leaders.index(leader), address)
         nodes = results = self._gather("node", supervisor and ask(supervisor, request), leaders)
         if not any("error" in node for node in nodes.values()):

@@ -50,8 +50,9 @@ class Nodes(Admission):
         if rank > 0:
             self._claim()
         self.returned = count > 1 and self._peek("state") is not None
-        hosts = list(self._gather("host", self._describe(), self._all).values())
-        settings = self._settings(rank, self._address(hosts) if count > 1 else None)
+        hosts = list(self._gather("host", self.describe(), self._all).values())
+        address = launch.listening_address(hosts, rank) if count > 1 else None
+        settings = self._settings(rank, address)
         self.supervisor = launch.start_supervisor()
         self.own = self._ask(settings | {"restarts": True}) | {"workers": workers}
         self.members = list(self._gather("node", self.own, self._all).values())

@@ -12,6 +12,7 @@ The command's process imports no PyTorch:
     _tensors.py    the differences of single tensors
     verdict.py     tells rounding from a fault, and names the fault
     _benefit.py    says whether the peak of memory has fallen, or why not
+    _codec.py      says by how much a codec of SEQSYNC_DAEMON_SUMS changes the weights
     report.py      the table, and the JSON of --report
 
 In each process of a run, seqsync.pth starts `probe/`. Every rank writes what it sees to a file, in

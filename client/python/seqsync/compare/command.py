@@ -14,9 +14,11 @@ import sys
 import tempfile
 import traceback
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
+from seqsync import _option_variables
 from seqsync.compare import _processes, measures, report, verdict
+from seqsync.compare._codec import CodecEffect
 from seqsync.compare._guard import srun
 from seqsync.compare._progress import ProgressLines
 from seqsync.compare.runs import FILE_LIST, CommandRun, Ending, Runner
@@ -111,11 +113,11 @@ def _problem_of_report(path: Path | None) -> str | None:
 
 
 def _run(
-    runner: Runner, name: str, split: str | None, has_dropout: bool, is_perturbed: bool = False
+    runner: Runner, name: str, split: str | None, has_dropout: bool, **options: Any
 ) -> CommandRun:
     if not has_dropout:
         name += " without dropout"
-    run = runner.run(name, split, has_dropout, is_perturbed)
+    run = runner.run(name, split, has_dropout, **options)
     if run.ending in (Ending.FAILED, Ending.TIMED_OUT):
         lines = run.output_to_error.splitlines()[-_SHOWN_LINES:]
         print("\n".join(f"  | {line}" for line in lines), file=sys.stderr, flush=True)
@@ -195,6 +197,12 @@ def _with_perturbed_run(runner: Runner, outcome: _Outcome) -> _Outcome:
     )
 
 
+def _effect_of_codec(runner: Runner, split: str, plain: CommandRun, codec: str) -> CodecEffect:
+    runner.say(f"the split run had exact sums, so another run shows the effect of {codec}")
+    encoded = _run(runner, f"run with {codec}", split, plain.has_dropout, codec=codec)
+    return CodecEffect.of(codec, plain, encoded)
+
+
 def main() -> int:
     """Python would end with the status 1 for an exception, which here means "different"."""
     try:
@@ -224,6 +232,10 @@ def _main(options: argparse.Namespace) -> int:
         try:
             result, runs, judged = _compare(runner, options.split)
             keeps_output = result.kind is not VerdictKind.SAME
+            if result.kind is VerdictKind.SAME and (codec := _option_variables.codec()):
+                effect = _effect_of_codec(runner, options.split, judged[0], codec)
+                result = result._replace(codec=effect)
+                keeps_output = bool(effect.why_unmeasured)
             text = report.text(result, runs, judged, rest=_FULL_RESULT)
             if (full := report.text(result, runs, judged)) != text:
                 (folder / _FULL_RESULT).write_text(full + "\n")

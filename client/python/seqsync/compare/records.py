@@ -24,6 +24,7 @@ class ProbeRequest(NamedTuple):
     pid: int  # of seqsync-compare
     has_dropout: bool = True  # or else the probe turns it off
     is_perturbed: bool = False  # the probe adds errors of the size of rounding
+    codec: str = ""  # of SEQSYNC_DAEMON_SUMS; other runs have exact sums in its place
 
     def encoded(self) -> str:
         return json.dumps(self)
@@ -108,6 +109,7 @@ class RankRecord:
     has_whole_inference: bool = False  # a call without gradients, longer than a prompt, has fitted
     kept_gradient_bytes: int = 0  # that stay beside later turns, while the plain run has none
     kept_gradient_text: str = ""  # with the cause and a remedy
+    codec_obstacles: list[str] = field(default_factory=list)  # see ddp_group.codec_obstacles
 
     def write(self, folder: str) -> None:
         """Renames the file into place, since the command reads it at any time."""

@@ -11,6 +11,7 @@ from typing import Any
 
 import seqsync
 from seqsync.compare import _benefit, _tensors, files, measures
+from seqsync.compare._codec import CodecEffect
 from seqsync.compare.measures import StepOfRun, difference, size_text
 from seqsync.compare.records import AutoChoices, SplitModel
 from seqsync.compare.runs import CommandRun
@@ -72,6 +73,8 @@ def _measured(runs: Sequence[CommandRun], judged: Sequence[CommandRun]) -> Seque
 def _reason(verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[CommandRun]) -> str:
     """Adds to the verdict on the numbers how it was reached, and what it means for the job."""
     sentences = [verdict.reason]
+    if verdict.codec:
+        sentences.append(verdict.codec.sentence())
     if not judged[0].has_dropout and not verdict.has_other_masks:
         sentences.append(
             "This is with dropout turned off, since the split run draws other masks, as another "
@@ -229,6 +232,7 @@ def as_json(
         "saves_memory": _benefit.saves_memory(*_measured(runs, judged)) if split_run else None,
         "rounding_precision": measures.rounding_precision(*judged) if records else None,
         "tolerances": [tolerance._asdict() for tolerance in verdict.tolerances],
+        "codec": verdict.codec and _codec_json(verdict.codec),
         "skipped_buffers": measures.skipped_buffers(judged[0]),
         **_split_json(split, _measured(runs, judged)[-1]),
         "ranks": len(ranks),
@@ -248,6 +252,10 @@ def _split_json(split: str, run: CommandRun) -> dict[str, Any]:
     models = measures.auto_choices(run)
     auto = {"value": split, "models": [model._asdict() for model in models]}
     return {"split": max((model.ranks for model in models), default=1), "auto": auto}
+
+
+def _codec_json(effect: CodecEffect) -> dict[str, Any]:
+    return {k: _finite(x) if isinstance(x, float) else x for k, x in effect._asdict().items()}
 
 
 def _run_json(run: CommandRun, plain: CommandRun) -> dict[str, Any]:

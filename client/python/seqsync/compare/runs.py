@@ -93,13 +93,20 @@ class Runner:
     _changed: list[Path] = field(default_factory=list)  # and not restored
 
     def run(
-        self, name: str, split: str | None, has_dropout: bool = True, is_perturbed: bool = False
+        self,
+        name: str,
+        split: str | None,
+        has_dropout: bool = True,
+        is_perturbed: bool = False,
+        codec: str = "",
     ) -> CommandRun:
         """Runs the command with SEQSYNC_SPLIT set to `split`, or without seqsync's variables."""
         _processes.exit_if_signaled()
         folder = self.folder / name.replace(" ", "-")
         folder.mkdir()
-        request = ProbeRequest(str(folder), self.steps, os.getpid(), has_dropout, is_perturbed)
+        request = ProbeRequest(
+            str(folder), self.steps, os.getpid(), has_dropout, is_perturbed, codec
+        )
         guard = Guard(folder, self._created, self.overwritable)
         kills_before = _kills_for_memory()
         started = time.time()
@@ -313,6 +320,8 @@ def _environment(request: ProbeRequest, split: int | str | None) -> dict[str, st
         environment.pop(name, None)
     if split:
         environment["SEQSYNC_SPLIT"] = str(split)
+        if _option_variables.codec():
+            environment[_option_variables.DAEMON_SUMS] = request.codec or "1"
     else:
         for name in _option_variables.values():
             environment.pop(name, None)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from seqsync.compare import _tensors, measures
+from seqsync.compare._codec import CodecEffect
 from seqsync.compare._guard.changes import Action
 from seqsync.compare.measures import StepOfRun, difference
 from seqsync.compare.records import Projection
@@ -64,6 +65,7 @@ class RunVerdict(NamedTuple):
     needs_perturbed_run: bool = False  # amplified rounding could explain the difference
     is_amplified: bool = False  # the perturbed run differs about as much
     tolerances: tuple[Tolerance, ...] = ()  # of the steps whose numbers were judged
+    codec: CodecEffect | None = None
 
 
 def _undecided(reason: str) -> RunVerdict:

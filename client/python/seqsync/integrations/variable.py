@@ -34,6 +34,7 @@ def attach(trainer: Any, value: str, compare_ranks: Callable[[], None]) -> None:
         _option_variables.warn_if_overruled()
         return
     compare_ranks()
+    _option_variables.warn_of_unused_sums("it needs SEQSYNC_SPLIT in place of SEQSYNC_CP_SIZE")
     cp_size = group_size("SEQSYNC_CP_SIZE", value, trainer.accelerator.state.num_processes)
     adapt(trainer, lambda model: _parallelize(model, trainer.accelerator, cp_size))
     trainer._seqsync_variable = cp_size

@@ -14,6 +14,7 @@ imports `seqsync.torch`.
     _memory.py     the peak of memory, and when it is reached
     _dropout.py    turns dropout off, if the command asks for that
     _rounding.py   adds errors of the size of rounding, if the command asks for that
+    _nodes.py      divides the ranks between two daemons, if the command asks for that
     _writes.py     asks the guard before a file is changed, if this process lacks the filter
 """
 
@@ -50,7 +51,7 @@ def _seed() -> int:
 
 
 def _watch(seed: int, torch: ModuleType) -> None:
-    from seqsync.compare.probe import _dropout, _rounding
+    from seqsync.compare.probe import _dropout, _nodes, _rounding
     from seqsync.compare.probe.recorder import StepRecorder
     from seqsync.compare.records import PROBE_MARK, ProbeRequest
 
@@ -62,5 +63,7 @@ def _watch(seed: int, torch: ModuleType) -> None:
         _dropout.turn_off()
     if request.is_perturbed:
         _rounding.perturb_layers()
+    if request.codec:
+        _nodes.emulate_two()
     with contextlib.suppress(OSError):  # a process on another node lacks the folder
         open(os.path.join(request.folder, PROBE_MARK), "w").close()

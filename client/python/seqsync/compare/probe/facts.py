@@ -99,6 +99,8 @@ def update_split(record: RankRecord) -> None:
     """Asks seqsync only if the run has loaded it."""
     if links := sys.modules.get("seqsync.torch._transport.gpu_links"):
         record.links = dict(links.measured)
+    if ddp_group := sys.modules.get("seqsync.torch._split.backward.ddp_group"):
+        record.codec_obstacles = sorted(ddp_group.codec_obstacles())
     if watched := sys.modules.get("seqsync.torch._split.model.watched"):
         kept = (model.weights.kept_gradients for model in watched.models())
         record.kept_gradient_bytes, record.kept_gradient_text = max(

@@ -15,6 +15,7 @@ from typing import Any
 from seqsync import _option_variables
 from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.integrations import group_size
+from seqsync.integrations.split import sums
 
 VARIABLE = "SEQSYNC_SPLIT"
 _USUAL_NODE_SIZE = 8
@@ -54,6 +55,7 @@ class SplitRun:
         if self.may_split:
             return False
         _option_variables.warn_if_set(f"with {VARIABLE}=1, seqsync leaves the script alone")
+        _option_variables.warn_of_unused_sums(f"{VARIABLE} is {self._value}")
         return True
 
     def size(self) -> int:
@@ -116,6 +118,7 @@ class SplitRun:
         if accelerator := self._accelerator and self._accelerator():
             _check_no_other_parallelism(accelerator)
         _option_variables.skips_padding()  # raises for a wrong value, before a turn can fail of it
+        _option_variables.daemon_sums()  # likewise
         return _option_variables.memory_options()
 
     def note_split(self, names: str, size: int) -> None:
@@ -137,9 +140,9 @@ class SplitRun:
         limit = f", and runs batches of up to {threshold} tokens whole" if threshold else ""
         size = self._group_size
         groups = f"up to {size} ranks if needed" if self.is_auto else f"groups of {size} ranks"
-        earlier, self._sums = self._sums, _who_sums()
-        sums = "" if self._sums == earlier else self._sums
-        self.report(f"splits {', '.join(names)} over {groups}{limit}{sums}", logging.INFO)
+        earlier, self._sums = self._sums, sums.summary()
+        ending = "" if self._sums == earlier else self._sums
+        self.report(f"splits {', '.join(names)} over {groups}{limit}{ending}", logging.INFO)
 
     def note_whole(self, reason: str = "") -> None:
         """The caller warns of the `reason`, so no later warning repeats it."""
@@ -148,6 +151,9 @@ class SplitRun:
     def after_step(self, optimizer: Any) -> None:
         """Says at the first optimizer step why nothing has been split."""
         self._report_splits()
+        if _option_variables.asks_for_daemon_sums() and self.may_split and _is_rank_0():
+            for text in sums.ignored_requests(self.has_started):
+                self.report(text)
         if self._is_explained:
             return
         self.find_models()
@@ -200,17 +206,6 @@ def _handlers() -> list[logging.Handler]:
     """Returns those that get our records. A script may have replaced `logging.root` since."""
     root = _log.parent if _log.propagate else None
     return _log.handlers + (root.handlers if root else [])
-
-
-def _who_sums() -> str:
-    """Returns the end of the first log line, which is empty if no model is trained."""
-    from seqsync.torch._split.model import watched
-
-    trained = [x for x in watched.models() if x.has_trained or x.reducer.must_be_called]
-    trained = trained or [x for x in watched.models() if not x.is_found]  # in a first validation
-    names = sorted({model.reducer.who_sums() for model in trained})
-    verb = "sums" if len(names) == 1 else "sum"
-    return f"; {' and '.join(names)} {verb} the gradients" if names else ""
 
 
 def _distributed() -> Any:

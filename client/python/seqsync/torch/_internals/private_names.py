@@ -261,6 +261,7 @@ TURNS = Feature(
             _ddp_init_helper _get_ddp_logging_data _post_forward""",
         "torch._C._distributed_c10d": "_create_work_from_future",
         "torch.distributed": "_register_builtin_comm_hook _register_comm_hook",
+        "torch.distributed.ProcessGroupGloo": "_Options _Options()._devices _Options()._timeout",
         "torch.distributed.Reducer": "_remove_autograd_hooks _update_process_group",
         "torch.overrides": "_get_current_function_mode_stack _pop_mode _push_mode",
         "torch.utils._python_dispatch": "_get_current_dispatch_mode_stack _pop_mode _push_mode",

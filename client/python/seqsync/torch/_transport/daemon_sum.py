@@ -1,7 +1,8 @@
 """Has the daemon sum a tensor over all ranks, in chunks that pass through a small shared buffer.
 
-It uses the run's job, and has a large buffer only during a backward pass. So it takes no job from
-the turns, and little shared memory from the next call.
+It uses the run's job, and so takes none from the turns. On one node, it has a large buffer only
+during a backward pass, and takes little shared memory from the next call. Between nodes, a chunk
+takes two round trips, so the chunks are larger and the buffer stays.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 from collections import deque
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,25 +18,60 @@ from torch import Tensor
 from seqsync import _c, _run_job
 from seqsync._session import Session
 from seqsync.errors import Error
-from seqsync.torch._plan.shapes import FLOATS
+from seqsync.torch._plan.shapes import FLOATS, WIRE_FORMATS
 
-# The first sum asks for this much, so that a run near its quota leaves all of that to its turns.
-# It also covers the memory in which the daemon receives the chunks of other nodes.
-SPARE_BYTES = 16 << 20
 _CHUNK_BYTES = 1 << 20
+_LINK_CHUNK_BYTES = 4 << 20
+_SPARE_CHUNKS = 16
 _CHUNKS_IN_FLIGHT = 3
 _KEPT_BYTES = 64 << 10  # such a buffer costs more to create than to sum
 
 
+class Codec(NamedTuple):
+    """Says how a tensor travels between nodes."""
+
+    name: str
+    residual: Tensor | None  # for error feedback, in float32; a node's first rank keeps it
+
+
+def chunk_bytes() -> int:
+    return _LINK_CHUNK_BYTES if _run_job.spans_nodes() else _CHUNK_BYTES
+
+
+def spare_bytes() -> int:
+    """Returns what the first sum asks for, so that a run near its quota leaves that to its turns.
+
+    It also covers the memory in which the daemon receives the chunks of other nodes.
+    """
+    return _SPARE_CHUNKS * chunk_bytes()
+
+
 def can_take(x: Tensor) -> bool:
-    """Returns whether `x` is a plain row of floats in host memory."""
-    is_plain = type(x) is Tensor and x.is_cpu and x.layout == torch.strided
+    """Returns whether `x` is a plain row of floats."""
+    is_plain = type(x) is Tensor and x.layout == torch.strided
     return is_plain and x.dtype in FLOATS and x.stride() == (1,) and len(x) > 0
 
 
-def bytes_for(x: Tensor) -> int:
+def bytes_in_flight(x: Tensor) -> int:
+    return min(x.nbytes, _CHUNKS_IN_FLIGHT * chunk_bytes())
+
+
+def bytes_for(x: Tensor, codec: Codec | None) -> int:
     """Returns the size of the buffer that a sum of `x` needs."""
-    return min(x.nbytes, _CHUNKS_IN_FLIGHT * _CHUNK_BYTES)
+    return _residual_bytes(x, codec) + bytes_in_flight(x)
+
+
+def _residual_bytes(x: Tensor, codec: Codec | None) -> int:
+    """The residuals of the chunks in flight come first in the buffer, which keeps them aligned."""
+    if codec is None or codec.residual is None:
+        return 0
+    return bytes_in_flight(x) // x.itemsize * codec.residual.itemsize
+
+
+class _Copy(NamedTuple):
+    own: int  # the address in this rank's memory
+    shared: int  # the address in the buffer
+    size: int
 
 
 class SharedBuffer:
@@ -69,38 +106,54 @@ class SharedBuffer:
                 _c.function("buffer_free")(self._handle)
 
     def free_if_large(self) -> None:
-        if self._size > _KEPT_BYTES:
+        if self._size > _KEPT_BYTES and not _run_job.spans_nodes():
             self.free()
 
-    def sum(self, x: Tensor) -> int:
+    def sum(self, x: Tensor, codec: Codec | None) -> int:
         """Sums `x` in place, and returns the number of elements that have their sums. Collective.
 
         If the job fails, the elements behind those are unchanged. If any rank has all sums, no
-        other lacks more than `bytes_for(x)`.
+        other lacks more than `bytes_in_flight(x)`.
         """
         in_flight: deque[ctypes.c_void_p] = deque()
-        begun = done = 0  # in bytes
+        length = chunk_bytes() // x.itemsize
+        begun = done = 0  # in elements
         try:
-            while done < x.nbytes:
-                while begun < x.nbytes and len(in_flight) < _CHUNKS_IN_FLIGHT:
-                    in_flight.append(self._begin(x, begun))
-                    begun += _CHUNK_BYTES
+            while done < len(x):
+                while begun < len(x) and len(in_flight) < _CHUNKS_IN_FLIGHT:
+                    in_flight.append(self._begin(x, codec, begun))
+                    begun += length
                 self._session.call("collective_wait", in_flight.popleft(), None)
-                address, size = self._chunk(x, done)
-                ctypes.memmove(x.data_ptr() + done, address, size)
-                done += size
+                for own, shared, size in self._copies(x, codec, done):
+                    ctypes.memmove(own, shared, size)
+                done = min(done + length, len(x))
         except Error as error:
             self._shortage = error.code if error.code in _c.SHORTAGES else None
-        return done // x.itemsize
+        return done
 
-    def _chunk(self, x: Tensor, offset: int) -> tuple[int, int]:
-        """Returns the address in the buffer, and the size, of the chunk at the byte `offset`."""
-        return self._address + offset % bytes_for(x), min(_CHUNK_BYTES, x.nbytes - offset)
+    def _copies(self, x: Tensor, codec: Codec | None, first: int) -> list[_Copy]:
+        """Locates the chunk that begins with the element `first`, and then any residual of it."""
+        count = min(chunk_bytes() // x.itemsize, len(x) - first)
+        slot = first % (bytes_in_flight(x) // x.itemsize)
+        arrays = [(x, self._address + _residual_bytes(x, codec))]
+        if codec and codec.residual is not None:
+            arrays.append((codec.residual, self._address))
+        return [
+            _Copy(y.data_ptr() + first * y.itemsize, start + slot * y.itemsize, count * y.itemsize)
+            for y, start in arrays
+        ]
 
-    def _begin(self, x: Tensor, offset: int) -> ctypes.c_void_p:
-        address, size = self._chunk(x, offset)
-        ctypes.memmove(address, x.data_ptr() + offset, size)
+    def _begin(self, x: Tensor, codec: Codec | None, first: int) -> ctypes.c_void_p:
+        copies = self._copies(x, codec, first)
+        for own, shared, size in copies:
+            ctypes.memmove(shared, own, size)
+        values = copies[0].shared
+        elements = copies[0].size // x.itemsize, FLOATS[x.dtype]
+        if codec:
+            residual = None if codec.residual is None else copies[1].shared
+            name, operands = "coded_sum", (values, residual, *elements, WIRE_FORMATS[codec.name])
+        else:
+            name, operands = "all_reduce", (values, values, *elements, _c.SUM)
         handle = ctypes.c_void_p()
-        operands = address, address, size // x.itemsize, FLOATS[x.dtype], _c.SUM
-        self._session.call("all_reduce_begin", self._session, None, *operands, ctypes.byref(handle))
+        self._session.call(f"{name}_begin", self._session, None, *operands, ctypes.byref(handle))
         return handle

@@ -11,6 +11,7 @@ The files:
     fsdp1_reducer.py    does so for FSDP1, and says which of its options rule turns out
     zero_partition.py   keeps ZeRO-2 from holding a second set of gradients for the later turns
     fsdp1_turns.py      runs the passes of a turn inside FSDP1
-    ddp_group.py        takes DDP's buckets in host memory from Gloo
+    ddp_group.py        takes DDP's buckets from the script's group
     sum_queue.py        has the ranks agree whether the daemon or Gloo sums each of these
+    host_copies.py      brings a GPU's buckets to host memory for that
 """

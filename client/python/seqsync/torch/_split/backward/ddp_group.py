@@ -1,4 +1,4 @@
-"""Gives DDP's reducer a process group that passes its buckets in host memory on to the daemon.
+"""Gives DDP's reducer a process group that passes its buckets on to the daemon.
 
 Only the reducer has that group, and `ddp.process_group` stays the script's. A communication hook
 would do as well, but DDP takes only one, which belongs to the script.
@@ -17,15 +17,17 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Protocol
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from seqsync import _option_variables, _patches
+from seqsync import _option_variables, _patches, _run_job
 from seqsync.torch._internals import compat
 from seqsync.torch._split.backward import sum_queue
 from seqsync.torch._transport import daemon_sum
 
 SCRIPTS_GROUP = "the script's process group"
+DAEMON = "the daemon"
 
 
 class _RunState(Protocol):
@@ -37,14 +39,16 @@ class _RunState(Protocol):
 
 
 class _ReducerGroup(dist.ProcessGroup):
-    """Has the collectives that DDP's reducer calls, and leaves all but dense sums to Gloo."""
+    """Has the collectives of DDP's reducer, and leaves all but dense sums to DDP's group."""
 
-    def __init__(self, ddp: Any, run: _RunState) -> None:
-        self.gloo = ddp.process_group
-        super().__init__(self.gloo.rank(), self.gloo.size())
+    def __init__(self, ddp: Any, run: _RunState, codec: str) -> None:
+        self.original = ddp.process_group
+        super().__init__(self.original.rank(), self.original.size())
+        self._codec = codec
+        self.why_exact = _why_exact(ddp, codec)
         self._ddp = weakref.ref(ddp)
         self._run = run
-        self._queue = sum_queue.of_group(self.gloo, run.report)
+        self._queue = sum_queue.of_group(self.original, run.report)
 
     @compat.uncompiled
     def allreduce(self, tensors: list[Tensor], opts: Any) -> Any:
@@ -53,16 +57,17 @@ class _ReducerGroup(dist.ProcessGroup):
         is_static = getattr(self._ddp(), "static_graph", False)
         is_sum = opts.reduceOp == dist.ReduceOp.SUM
         if self._run.has_started and is_sum and daemon_sum.can_take(bucket) and not is_static:
-            return compat.work_of(self._queue.submit(bucket, self.gloo))
-        return self.gloo.allreduce(tensors, opts)
+            codec = "" if self.why_exact or bucket.dtype == torch.float64 else self._codec
+            return compat.work_of(self._queue.submit(bucket, self.original, codec))
+        return self.original.allreduce(tensors, opts)
 
     @compat.uncompiled
     def broadcast(self, tensors: list[Tensor], opts: Any) -> Any:
-        return self.gloo.broadcast(tensors, opts)
+        return self.original.broadcast(tensors, opts)
 
     @compat.uncompiled
     def getBackendName(self) -> str:
-        return str(self.gloo.name())
+        return str(self.original.name())
 
 
 # By DDP. A reducer would keep only the C++ part of its group alive.
@@ -70,12 +75,14 @@ _groups: weakref.WeakKeyDictionary[Any, _ReducerGroup] = weakref.WeakKeyDictiona
 
 
 def attach(ddp: Any, run: _RunState) -> None:
-    """Has the daemon sum the gradients of a new `ddp`, if the default group would use Gloo."""
-    if not _option_variables.daemon_sums() or compat.experimental_option_of_ddp(ddp):
+    """Has the daemon sum the gradients of a new `ddp`, by default only in place of Gloo."""
+    setting = _option_variables.daemon_sums()
+    if setting == "0" or compat.experimental_option_of_ddp(ddp):
         return
-    if ddp.process_group is dist.group.WORLD and dist.get_world_size() > 1 and _uses_gloo(ddp):
+    is_wanted = _uses_gloo(ddp) or (setting and ddp.device_type == "cuda")
+    if is_wanted and ddp.process_group is dist.group.WORLD and dist.get_world_size() > 1:
         _install()
-        _groups[ddp] = _ReducerGroup(ddp, run)
+        _groups[ddp] = _ReducerGroup(ddp, run, _option_variables.codec())
         renew(ddp)
 
 
@@ -91,13 +98,27 @@ def who_sums(ddp: Any) -> str:
         return SCRIPTS_GROUP
     if compat.has_communication_hook(ddp):
         return "the script's communication hook"
-    if _is_attached(ddp):
-        return "the daemon"
+    if _is_attached(ddp) and not ddp.static_graph:
+        return DAEMON
     return "Gloo" if _uses_gloo(ddp) else SCRIPTS_GROUP
 
 
+def codec_obstacles() -> set[str]:
+    """Returns for each model whose gradients the daemon sums why it cannot encode them, or ""."""
+    groups = [group for ddp, group in list(_groups.items()) if who_sums(ddp) == DAEMON]
+    return {_run_job.why_no_codec() or group.why_exact for group in groups}
+
+
+def _why_exact(ddp: Any, codec: str) -> str:
+    if any(p.requires_grad and p.dtype == torch.float64 for p in ddp.parameters()):
+        return "the model has weights in float64"
+    if codec == "int8" and getattr(ddp, "lazy_bucket_allocation", False):
+        return "error feedback needs lasting buckets, and DDP has lazy_bucket_allocation"
+    return ""
+
+
 def _is_attached(ddp: Any) -> bool:
-    return ddp in _groups and _groups[ddp].gloo is ddp.process_group
+    return ddp in _groups and _groups[ddp].original is ddp.process_group
 
 
 def _uses_gloo(ddp: Any) -> bool:

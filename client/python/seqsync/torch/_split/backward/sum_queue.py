@@ -15,6 +15,10 @@ Each bucket takes these steps, in DDP's order:
    of its bucket, so Gloo sums that.
 
 Gloo sums in a group of its own, since the script may use its group at the same time.
+
+On GPUs, NCCL makes the small all-reduce, whose end also shows that the bucket is filled. The other
+steps use a copy in host memory. The thread must start no collective of NCCL, since the order of
+those would then differ between the ranks.
 """
 
 from __future__ import annotations
@@ -36,17 +40,21 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
+from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync import _run_job
+from seqsync._launching import launch
 from seqsync._patching import patched
 from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._internals import compat
+from seqsync.torch._split.backward.host_copies import PART_BYTES, HostCopies
 from seqsync.torch._transport import daemon_sum
+from seqsync.torch._transport.daemon_sum import Codec
 
 _FIRST_PASS_SECONDS = 600.0  # a backward pass that has raised never reports its end
 _EXIT_SECONDS = 5.0
-_PART_BYTES = 64 << 20  # between two parts of a large bucket, the run's thread can use its job
+_VALUE_BYTES = 4 << 20  # PyTorch's store refuses a value of more than 8 MiB
 _READY, _FULL, _ABSENT = range(3)  # what a rank has found its daemon to be
 
 
@@ -55,6 +63,7 @@ class _Request(NamedTuple):
     arrival: Any  # the all-reduce in the script's group
     token: Tensor  # its result: the number of each rank's job, and a random one
     result: Future[list[Tensor]]
+    codec: str  # that the user has asked for, or ""
 
 
 class SumQueue:
@@ -73,6 +82,10 @@ class SumQueue:
         self._notices: deque[Any] = deque(maxlen=2 * self._size)
         self._finding = _READY  # in the latest of them
         self._buffer = daemon_sum.SharedBuffer()
+        self._copies = HostCopies()
+        # By the bucket's tensor, since DDP rebuilds its buckets in another order after one step.
+        self._residuals = WeakIdKeyDictionary()
+        self._has_overflow = False  # a sum of this pass is not finite
         self._has_room: bool | None = None
         self._first_pass_ended = threading.Event()
         # DDP waits for its buckets at the end of each pass, which bounds their number.
@@ -81,15 +94,17 @@ class SumQueue:
         self._thread.start()
 
     @compat.unrecorded
-    def submit(self, bucket: Tensor, group: Any) -> Future[list[Tensor]]:
+    def submit(self, bucket: Tensor, group: Any, codec: str) -> Future[list[Tensor]]:
         """Starts to sum `bucket` in place, and waits for no other rank. Collective."""
         jobs = [0] * self._size
         jobs[self._rank] = _run_job.usable_job(self._size)
         token = torch.tensor([*jobs, int.from_bytes(os.urandom(5), "little")], device="cpu")
+        if bucket.is_cuda:
+            token = token.pin_memory().to(bucket.device, non_blocking=True)
         result: Future[list[Tensor]] = Future()
         # C++ takes the exception of a future for its value, unless a callback has raised it.
         checked = result.then(lambda done: done.value())
-        request = _Request(bucket, group.allreduce([token]), token, result)
+        request = _Request(bucket, group.allreduce([token]), token, result, codec)
         self._tasks.put(functools.partial(self._serve, request))
         if compat.in_backward():
             compat.after_backward(self._end_pass)
@@ -100,7 +115,14 @@ class SumQueue:
     @compat.uncompiled
     def _end_pass(self) -> None:
         self._first_pass_ended.set()
-        self._tasks.put(self._buffer.free_if_large)
+        self._tasks.put(self._clean_up)
+
+    def _clean_up(self) -> None:
+        self._buffer.free_if_large()
+        # A loss scaler skips this step, whose finite gradients may be huge. So are their residuals.
+        if self._has_overflow:
+            self._residuals.clear()
+        self._has_overflow = False
 
     def stop(self) -> None:
         """Ends the thread, which would abort the process if it were inside PyTorch at the exit."""
@@ -115,35 +137,58 @@ class SumQueue:
         self._gloo = self._store = None
 
     def _serve(self, request: _Request) -> None:
+        bucket = request.bucket.detach()
         try:
-            request.arrival.wait()
+            self._copies.wait_for(request.arrival, bucket.device)
             *jobs, token = request.token.tolist()
             if self._gloo is None:
-                self._connect(token)
-            for part in request.bucket.detach().split(_PART_BYTES // request.bucket.itemsize):
-                self._sum(part, jobs[0] if len(set(jobs)) == 1 else 0)
+                self._connect(token, bucket.is_cpu)
+            job = jobs[0] if len(set(jobs)) == 1 else 0
+            length = PART_BYTES // bucket.itemsize
+            for first in range(0, len(bucket), length):
+                span = slice(first, first + length)
+                with self._copies.of(bucket[span]) as part:
+                    self._sum(part, job, self._codec_for(request, span))
         except Exception as error:
             request.result.set_exception(error)  # type: ignore[arg-type]
         else:
             request.result.set_result([request.bucket])
 
-    def _connect(self, token: int) -> None:
+    def _codec_for(self, request: _Request, span: slice) -> Codec | None:
+        """Only int8 has error feedback. Its residual survives a daemon, since a rank keeps it."""
+        bucket = request.bucket
+        if not request.codec or _run_job.why_no_codec():
+            return None
+        if request.codec != "int8" or not _run_job.is_first_on_node():
+            return Codec(request.codec, None)
+        if bucket not in self._residuals:
+            self._residuals[bucket] = torch.zeros(len(bucket), dtype=torch.float32, device="cpu")
+        return Codec(request.codec, self._residuals[bucket][span])
+
+    def _connect(self, token: int, is_on_cpu: bool) -> None:
         """Opens the Gloo group, and returns once no rank's turn can ask for shared memory."""
         # A restarted run may find the old store.
         self._store = compat.store_for(f"sums/{token}")
         self._first_pass_ended.wait(_FIRST_PASS_SECONDS)
-        self._gloo = dist.ProcessGroupGloo(self._store, self._rank, self._size, self._timeout)
+        options: Any = self._timeout
+        if not is_on_cpu:  # Gloo would listen at the host's name, which may mean 127.0.1.1.
+            address = launch.agree_on_address(self._store, self._rank, self._size)
+            if address and not os.environ.get("GLOO_SOCKET_IFNAME"):
+                options = compat.gloo_options(address, self._timeout)
+        self._gloo = dist.ProcessGroupGloo(self._store, self._rank, self._size, options)
 
-    def _sum(self, bucket: Tensor, job: int) -> None:
-        counts = [0] if self._has_room is False else self._sum_in_daemon(bucket, job)
+    def _sum(self, bucket: Tensor, job: int, codec: Codec | None) -> None:
+        counts = [0] if self._has_room is False else self._sum_in_daemon(bucket, job, codec)
         furthest = max(counts)
         _run_job.summed_bytes += furthest * bucket.itemsize
         if min(counts) < furthest:
             self._gloo.broadcast(bucket[min(counts) : furthest], counts.index(furthest)).wait()
         if furthest < len(bucket):
             self._gloo.allreduce([bucket[furthest:]]).wait()
+        if codec and codec.residual is not None:
+            self._has_overflow |= not all(x.isfinite() for x in bucket.aminmax())
 
-    def _sum_in_daemon(self, bucket: Tensor, job: int) -> list[int]:
+    def _sum_in_daemon(self, bucket: Tensor, job: int, codec: Codec | None) -> list[int]:
         """Returns for each rank how many elements at the start of its bucket have their sums."""
         if not job:
             self._report("has Gloo sum the gradients while a daemon does not serve this run")
@@ -158,10 +203,10 @@ class SumQueue:
             patched(session.ledger, "deadline", deadline),
         ):
             if self._has_room is None:  # Can all ranks have their spare memory at the same time?
-                self._reserve(session, job, daemon_sum.SPARE_BYTES)
+                self._reserve(session, job, daemon_sum.spare_bytes())
                 self._buffer.free()
-            self._reserve(session, job, daemon_sum.bytes_for(bucket))
-            count = self._buffer.sum(bucket)
+            self._reserve(session, job, daemon_sum.bytes_for(bucket, codec))
+            count = self._buffer.sum(bucket, codec)
             if count == len(bucket):
                 self._has_room = True
                 _run_job.meet(session, _READY)
@@ -181,10 +226,11 @@ class SumQueue:
     def _recover(self, bucket: Tensor, count: int) -> list[int]:
         """Follows a sum that has failed after `count` elements, and returns as `_sum_in_daemon`."""
         store = dist.PrefixStore(f"failure {self._sums}", self._store)  # type: ignore[attr-defined]
-        tail_bytes = daemon_sum.bytes_for(bucket)
-        tail = bucket.data_ptr() + bucket.nbytes - tail_bytes
+        tail = bucket.view(torch.uint8)[-daemon_sum.bytes_in_flight(bucket) :]
+        tails = {f"tail {i}": x for i, x in enumerate(tail.split(_VALUE_BYTES))}
         if count == len(bucket):
-            store.set("tail", ctypes.string_at(tail, tail_bytes))  # type: ignore[arg-type]
+            for key, x in tails.items():
+                store.set(key, ctypes.string_at(x.data_ptr(), len(x)))  # type: ignore[arg-type]
         store.set(str(self._rank), json.dumps([count, self._finding]))
         peers = [rank for rank in range(self._size) if rank != self._rank]
         for peer in peers:
@@ -202,7 +248,8 @@ class SumQueue:
         keys = map(str, range(self._size))
         counts, findings = zip(*(json.loads(store.get(key)) for key in keys), strict=True)
         if len(bucket) in counts:
-            ctypes.memmove(tail, store.get("tail"), tail_bytes)
+            for key, x in tails.items():
+                ctypes.memmove(x.data_ptr(), store.get(key), len(x))
             self._has_room = True
             return [len(bucket)]
         if _FULL in findings:
