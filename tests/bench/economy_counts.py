@@ -18,10 +18,10 @@ COUNTED_STEPS = 390  # All totals are scaled to so many, which 13 families have 
 # For each setting: the needless turns, those of the worst job, and the extra passes
 GOALS = {"roomy": (15, 3, 8), "tight": (3, None, 20)}
 REACHED = {
-    ("families", "roomy"): (13, 5, 2),
-    ("families", "tight"): (1, None, 11),
-    ("further", "roomy"): (26, 7, 0),
-    ("further", "tight"): (6.5, None, 19.5),
+    ("families", "roomy"): (12.3, 5, 2.3),
+    ("families", "tight"): (1, None, 18.3),
+    ("further", "roomy"): (18.4, 7, 0),
+    ("further", "tight"): (9.8, None, 20.6),
     ("variants", "roomy"): (8.7, 5, 0.9),
     ("variants", "tight"): (0.9, None, 11.3),
 }
@@ -39,7 +39,7 @@ def parse_options():
     parser = argument_parser("economy", __doc__)
     parser.add_argument("--parts", nargs="+", choices=["families", "further", "variants"])
     parser.add_argument("--only", nargs="+", choices=FAMILIES, help="print just these jobs")
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     parser.add_argument("--needs", type=Path, metavar="FILE", help="keep the plain runs there")
     return parser.parse_args()
 
