@@ -15,7 +15,7 @@ from support.groups import gloo, seqctl
 from support.processes import until
 from support.split.jobs import Job, error, run, weights_of
 from support.split.restarts import Service
-from support.split.sums import Product, summed_share, train, usual
+from support.split.sums import Product, sparse_table, summed_share, train, usual
 from support.split.variable import set_variable
 from support.versions import needs
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
@@ -203,7 +203,7 @@ def test_error_feedback_and_the_bytes_on_the_wire(ranks, tmp_path):
         model = DistributedDataParallel(Product(torch.float32))
         inputs = inputs_for(model)
         errors = [average(model, inputs[dist.get_rank()]) - inputs.mean(0) for _ in range(16)]
-        assert sum(errors).norm() < 2 * errors[0].norm()  # or else it would be 16 times that
+        assert sum(errors[1:]).norm() < 2 * errors[0].norm()  # or else it would be 15 times that
 
         sent = json.loads(seqctl("--json", "shards", "test.run"))["job"]["run"]["sent_bytes"]
         assert 0.25 < sent / _run_job.summed_bytes < 0.27
@@ -211,13 +211,44 @@ def test_error_feedback_and_the_bytes_on_the_wire(ranks, tmp_path):
         assert 'seqsync_job_sent_bytes_total{job_name="test.run"} 4' in seqctl("metrics")
         dist.barrier()
 
-        overflowing = 1e20 * inputs[dist.get_rank()]
-        overflowing[0] = torch.inf
-        assert not average(model, overflowing)[0].isfinite()
-        later = average(model, inputs[dist.get_rank()]) - inputs.mean(0)
-        assert later.norm() < 2 * errors[0].norm()
+        # A script may skip or clip such steps.
+        for factors, first in ([1e20], torch.inf), ([1e20], torch.nan), ([1000, 1000], 0):
+            for factor in factors:
+                spike = factor * inputs[dist.get_rank()]
+                spike[0] = first
+                assert average(model, spike)[0].isfinite() == (first == 0)
+            later = average(model, inputs[dist.get_rank()]) - inputs.mean(0)
+            assert later.norm() < 2 * errors[0].norm()
 
     ranks(main, nodes=2)
+
+
+@thorough
+def test_the_shared_buffer_ends_with_the_process_group(ranks, tmp_path):
+    def used():
+        return json.loads(seqctl("--json", "status"))["arena_bytes"]
+
+    def main():
+        started_on(tmp_path, "cpu", "int8")
+        before = used()
+        model = DistributedDataParallel(Product(torch.float32))
+        average(model, inputs_for(model)[0])
+        assert used() > before + model.module.weight.nbytes
+        sum_queue.of_group(model.process_group, print).stop()
+        until(lambda: used() <= before, "the buffer to be freed")
+
+    ranks(main, nodes=2)
+
+
+@thorough
+def test_a_line_says_that_sparse_gradients_are_left_out(ranks, tmp_path):
+    def main():
+        gloo(tmp_path)
+        lines = start("1")
+        run(sparse_table, "DDP")
+        return lines
+
+    assert "ignores SEQSYNC_DAEMON_SUMS for sparse gradients" in ranks(main)[0][1]
 
 
 def failing_at(call_number, fail):

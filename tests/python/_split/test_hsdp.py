@@ -17,6 +17,7 @@ from torch.cuda import OutOfMemoryError
 from torch.distributed import fsdp
 
 import seqsync
+from seqsync.torch._internals import compat
 
 pytestmark = [pytest.mark.slow, needs("torch", "2.16", "one all-reduce for all turns")]
 
@@ -182,16 +183,32 @@ def test_a_failed_turn_leaves_no_gradients(launch):
 
 
 def finalized_manually(job):
-    """FSDP2 then leaves the layers that the last turn skips to the script."""
-    model = job.wrap(Branching)
-    model.set_manual_backward_finalization(True)
-    with pytest.raises(seqsync.UnsupportedError, match="HSDP has not all-reduced a layer"):
-        error(model(job.batch(30 if job.rank % 2 else 50)), 1).backward()
+    """FSDP2 then leaves the layers that the last turn skips to the script. DDP is the control."""
+    control = {} if is_split() else {"wrapper": "DDP", "find_unused_parameters": True}
+    model = job.wrap(Branching, **control)
+    if control:
+        count("bytes", sum(p.nbytes for p in model.parameters()) // 2)
+    else:
+        model.set_manual_backward_finalization(True)
+    job.backward(error(model(job.batch(30 if job.rank % 2 else 50)), 1), model)
+    if not control:
+        model.finalize_backward()
+    job.step(model)
+
+
+@thorough
+def test_manual_finalization_loses_no_layer(launch):
+    """Each block is in one turn, and the script's finalization reduces the root."""
+    check(launch, 2, {finalized_manually: 1})
 
 
 def with_variable(loop):
     set_variable(2)
-    in_hsdp(loop, two_replicas("cpu"))(Job("FSDP2"))
+    with (
+        mock.patch.object(compat, "ends_own_backward_pass", return_value=True),
+        pytest.raises(seqsync.UnsupportedError, match="HSDP has not all-reduced a layer"),
+    ):
+        in_hsdp(loop, two_replicas("cpu"))(Job("FSDP2"))
 
 
 @thorough

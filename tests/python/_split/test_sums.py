@@ -14,11 +14,10 @@ import torch.distributed as dist
 from support.groups import gloo
 from support.processes import DEADLINE, until
 from support.split import loops
-from support.split.jobs import WIDTH, Net, error, expecting, run
+from support.split.jobs import WIDTH, error, expecting, run
 from support.split.restarts import Service
-from support.split.sums import compare_sums, summed_share, train, usual
+from support.split.sums import compare_sums, sparse_table, summed_share, train, usual
 from support.split.variable import set_variable
-from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import seqsync
@@ -64,19 +63,6 @@ def accumulation(job):
 def two_models(job):
     first, second = job.wrap(), job.wrap()
     job.train(first, lambda x, _: error(second(first(x)), x), others=[second])
-
-
-class WithSparseTable(Net):
-    def __init__(self):
-        super().__init__()
-        self.table = nn.Embedding(8, WIDTH, sparse=True)
-
-    def forward(self, x):
-        return super().forward(x + self.table(x.argmax(-1) % 8))
-
-
-def sparse_table(job):
-    train(job, job.wrap(WithSparseTable))
 
 
 def late_hook(job):

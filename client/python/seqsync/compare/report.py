@@ -73,8 +73,6 @@ def _measured(runs: Sequence[CommandRun], judged: Sequence[CommandRun]) -> Seque
 def _reason(verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[CommandRun]) -> str:
     """Adds to the verdict on the numbers how it was reached, and what it means for the job."""
     sentences = [verdict.reason]
-    if verdict.codec:
-        sentences.append(verdict.codec.sentence())
     if not judged[0].has_dropout and not verdict.has_other_masks:
         sentences.append(
             "This is with dropout turned off, since the split run draws other masks, as another "
@@ -94,6 +92,9 @@ def _reason(verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[Co
         sentences.append(f"These buffers were skipped for their size, type or values: {names}")
     if verdict.kind is VerdictKind.SAME:
         sentences.append(_tolerance_sentence(verdict))
+    if verdict.codec:
+        sentences.append(verdict.codec.sentence())
+    if verdict.kind is VerdictKind.SAME:
         sentences.append(_benefit.sentence(*_measured(runs, judged)))
         sentences.append(
             "Only these steps were compared: not validation, sampling, checkpoints or later batches"

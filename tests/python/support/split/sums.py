@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from seqsync import _run_job
-from support.split.jobs import assert_same, error, run
+from support.split.jobs import WIDTH, Net, assert_same, error, run
 from support.split.variable import set_variable
 
 
@@ -31,6 +31,19 @@ def usual(job):
     model = job.wrap()
     train(job, model)
     assert getattr(model, "process_group", dist.group.WORLD) is dist.group.WORLD
+
+
+class WithSparseTable(Net):
+    def __init__(self):
+        super().__init__()
+        self.table = nn.Embedding(8, WIDTH, sparse=True)
+
+    def forward(self, x):
+        return super().forward(x + self.table(x.argmax(-1) % 8))
+
+
+def sparse_table(job):
+    train(job, job.wrap(WithSparseTable))
 
 
 class Product(nn.Module):

@@ -777,6 +777,12 @@ def unreduced_gradients(group: Any) -> list[Tensor]:
 FSDP_PARTIAL = "_partial_reduce_output"  # a group's shard of gradients that awaits the all-reduce
 
 
+def ends_own_backward_pass(module: Any) -> bool:
+    """Whether FSDP2 reduces the layers of `module` that a backward pass skips, at its end."""
+    context = module._get_fsdp_state()._state_ctx if is_fsdp(module) else None
+    return bool(context) and not getattr(context, "manual_backward_finalization", False)
+
+
 def can_defer_all_reduce(group: Any) -> bool:
     """Whether a group of FSDP2 has replicas, and can all-reduce the sum of any backward passes.
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import math
 from collections import deque
 from typing import NamedTuple
 
@@ -24,14 +25,33 @@ _CHUNK_BYTES = 1 << 20
 _LINK_CHUNK_BYTES = 4 << 20
 _SPARE_CHUNKS = 16
 _CHUNKS_IN_FLIGHT = 3
+_SPIKE = 8  # times the largest value of the previous sum
 _KEPT_BYTES = 64 << 10  # such a buffer costs more to create than to sum
+
+
+class Residual:
+    """Holds what int8 has rounded away from a node's sums of one tensor, for error feedback."""
+
+    def __init__(self, length: int) -> None:
+        self.values = torch.zeros(length, dtype=torch.float32, device="cpu")
+        self._peak = 0.0  # of the latest sums, in which a spike counts only in part
+
+    def drop_if_spike(self, total: Tensor) -> None:
+        """Follows a sum. The script may clip a spike or skip its step, but not its residual."""
+        least, most = total.aminmax()
+        peak = float(torch.maximum(-least, most))
+        limit = _SPIKE * self._peak
+        if not peak <= limit:  # or is NaN
+            self.values.zero_()
+        if math.isfinite(peak):
+            self._peak = min(peak, limit) if limit else peak
 
 
 class Codec(NamedTuple):
     """Says how a tensor travels between nodes."""
 
     name: str
-    residual: Tensor | None  # for error feedback, in float32; a node's first rank keeps it
+    residual: Residual | None  # A node's first rank keeps it.
 
 
 def chunk_bytes() -> int:
@@ -63,9 +83,9 @@ def bytes_for(x: Tensor, codec: Codec | None) -> int:
 
 def _residual_bytes(x: Tensor, codec: Codec | None) -> int:
     """The residuals of the chunks in flight come first in the buffer, which keeps them aligned."""
-    if codec is None or codec.residual is None:
+    if not (codec and codec.residual):
         return 0
-    return bytes_in_flight(x) // x.itemsize * codec.residual.itemsize
+    return bytes_in_flight(x) // x.itemsize * codec.residual.values.itemsize
 
 
 class _Copy(NamedTuple):
@@ -136,8 +156,8 @@ class SharedBuffer:
         count = min(chunk_bytes() // x.itemsize, len(x) - first)
         slot = first % (bytes_in_flight(x) // x.itemsize)
         arrays = [(x, self._address + _residual_bytes(x, codec))]
-        if codec and codec.residual is not None:
-            arrays.append((codec.residual, self._address))
+        if codec and codec.residual:
+            arrays.append((codec.residual.values, self._address))
         return [
             _Copy(y.data_ptr() + first * y.itemsize, start + slot * y.itemsize, count * y.itemsize)
             for y, start in arrays
@@ -150,7 +170,7 @@ class SharedBuffer:
         values = copies[0].shared
         elements = copies[0].size // x.itemsize, FLOATS[x.dtype]
         if codec:
-            residual = None if codec.residual is None else copies[1].shared
+            residual = copies[1].shared if codec.residual else None
             name, operands = "coded_sum", (values, residual, *elements, WIRE_FORMATS[codec.name])
         else:
             name, operands = "all_reduce", (values, values, *elements, _c.SUM)

@@ -59,6 +59,11 @@ class _ReducerGroup(dist.ProcessGroup):
         if self._run.has_started and is_sum and daemon_sum.can_take(bucket) and not is_static:
             codec = "" if self.why_exact or bucket.dtype == torch.float64 else self._codec
             return compat.work_of(self._queue.submit(bucket, self.original, codec))
+        if bucket.is_sparse and _option_variables.asks_for_daemon_sums():
+            self._run.report(
+                f"ignores {_option_variables.DAEMON_SUMS} for sparse gradients, which "
+                f"{SCRIPTS_GROUP} sums"
+            )
         return self.original.allreduce(tensors, opts)
 
     @compat.uncompiled

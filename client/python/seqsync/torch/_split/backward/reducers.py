@@ -516,8 +516,7 @@ class FsdpOptions:
         places = [(group, name) for group in self._groups for name in self._NAMES]
         places += fsdp1_call.options() if fsdp1_call else []
         self._values = [(group, name, getattr(group, name)) for group, name in places]
-        # Only a module of FSDP2 ends its backward pass by reducing the layers that it has skipped.
-        self._may_defer = compat.is_fsdp(module)
+        self._may_defer = compat.ends_own_backward_pass(module)
         self._deferred: dict[Any, Tensor] = {}  # by group, between the passes
 
     @contextlib.contextmanager

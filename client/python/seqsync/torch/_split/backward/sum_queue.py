@@ -32,7 +32,7 @@ import queue
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -50,7 +50,7 @@ from seqsync.errors import Error
 from seqsync.torch._internals import compat
 from seqsync.torch._split.backward.host_copies import PART_BYTES, HostCopies
 from seqsync.torch._transport import daemon_sum
-from seqsync.torch._transport.daemon_sum import Codec
+from seqsync.torch._transport.daemon_sum import Codec, Residual
 
 _FIRST_PASS_SECONDS = 600.0  # a backward pass that has raised never reports its end
 _EXIT_SECONDS = 5.0
@@ -72,7 +72,7 @@ class SumQueue:
     def __init__(self, group: Any, report: Callable[[str], None]) -> None:
         self._rank: int = group.rank()
         self._size: int = group.size()
-        self._report = report
+        self._log = report
         seconds = max(compat.group_timeouts(), default=dist.default_pg_timeout.total_seconds())
         self._timeout = timedelta(seconds=seconds)  # the script's, as for a sum of Gloo
         self._gloo: Any = None
@@ -85,7 +85,6 @@ class SumQueue:
         self._copies = HostCopies()
         # By the bucket's tensor, since DDP rebuilds its buckets in another order after one step.
         self._residuals = WeakIdKeyDictionary()
-        self._has_overflow = False  # a sum of this pass is not finite
         self._has_room: bool | None = None
         self._first_pass_ended = threading.Event()
         # DDP waits for its buckets at the end of each pass, which bounds their number.
@@ -115,14 +114,7 @@ class SumQueue:
     @compat.uncompiled
     def _end_pass(self) -> None:
         self._first_pass_ended.set()
-        self._tasks.put(self._clean_up)
-
-    def _clean_up(self) -> None:
-        self._buffer.free_if_large()
-        # A loss scaler skips this step, whose finite gradients may be huge. So are their residuals.
-        if self._has_overflow:
-            self._residuals.clear()
-        self._has_overflow = False
+        self._tasks.put(self._buffer.free_if_large)
 
     def stop(self) -> None:
         """Ends the thread, which would abort the process if it were inside PyTorch at the exit."""
@@ -133,6 +125,7 @@ class SumQueue:
     def _run(self) -> None:
         while task := self._tasks.get():
             task()
+        self._buffer.free()  # The run's job outlives the script's group.
         self._notices.clear()
         self._gloo = self._store = None
 
@@ -144,26 +137,30 @@ class SumQueue:
             if self._gloo is None:
                 self._connect(token, bucket.is_cpu)
             job = jobs[0] if len(set(jobs)) == 1 else 0
-            length = PART_BYTES // bucket.itemsize
-            for first in range(0, len(bucket), length):
-                span = slice(first, first + length)
-                with self._copies.of(bucket[span]) as part:
-                    self._sum(part, job, self._codec_for(request, span))
+            parts = bucket.split(PART_BYTES // bucket.itemsize)
+            for part, codec in zip(parts, self._codecs_for(request, parts), strict=True):
+                with self._copies.of(part) as on_host:
+                    self._sum(on_host, job, codec)
         except Exception as error:
             request.result.set_exception(error)  # type: ignore[arg-type]
         else:
             request.result.set_result([request.bucket])
 
-    def _codec_for(self, request: _Request, span: slice) -> Codec | None:
+    def _codecs_for(self, request: _Request, parts: Sequence[Tensor]) -> Sequence[Codec | None]:
         """Only int8 has error feedback. Its residual survives a daemon, since a rank keeps it."""
         bucket = request.bucket
         if not request.codec or _run_job.why_no_codec():
-            return None
+            return [None] * len(parts)
         if request.codec != "int8" or not _run_job.is_first_on_node():
-            return Codec(request.codec, None)
+            return [Codec(request.codec, None)] * len(parts)
         if bucket not in self._residuals:
-            self._residuals[bucket] = torch.zeros(len(bucket), dtype=torch.float32, device="cpu")
-        return Codec(request.codec, self._residuals[bucket][span])
+            self._residuals[bucket] = [Residual(len(part)) for part in parts]
+        return [Codec(request.codec, residual) for residual in self._residuals[bucket]]
+
+    def _report(self, text: str) -> None:
+        """Says that Gloo sums, and what the gradients then lack between nodes."""
+        is_public = _run_job.spans_nodes()
+        self._log(f"{text}. Gloo neither compresses nor encrypts them" if is_public else text)
 
     def _connect(self, token: int, is_on_cpu: bool) -> None:
         """Opens the Gloo group, and returns once no rank's turn can ask for shared memory."""
@@ -185,8 +182,8 @@ class SumQueue:
             self._gloo.broadcast(bucket[min(counts) : furthest], counts.index(furthest)).wait()
         if furthest < len(bucket):
             self._gloo.allreduce([bucket[furthest:]]).wait()
-        if codec and codec.residual is not None:
-            self._has_overflow |= not all(x.isfinite() for x in bucket.aminmax())
+        if codec and codec.residual:
+            codec.residual.drop_if_spike(bucket)
 
     def _sum_in_daemon(self, bucket: Tensor, job: int, codec: Codec | None) -> list[int]:
         """Returns for each rank how many elements at the start of its bucket have their sums."""
