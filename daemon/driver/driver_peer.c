@@ -63,6 +63,7 @@ static void peer_on_pong(void *ctx, uint32_t node)
 {
     struct driver *driver = ctx;
 
+    bulk_peer_round_trip(driver->bulk, node, peer_port_rtt_ns(driver->peer_port, node));
     driver_feed(driver, &(struct event){.kind = EVENT_PEER_PONG,
                                         .now_ns = driver_now(driver),
                                         .peer = {.node = node, .text = ""}});

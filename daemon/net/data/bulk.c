@@ -238,8 +238,23 @@ void bulk_peer(struct bulk *bulk, uint32_t node, uint64_t incarnation)
 {
     atomic_store(&bulk->peers[node].incarnation, incarnation);
     atomic_store(&bulk->peers[node].stripes, 0);
+    bulk->peers[node].shortest_round_ns = 0;
     bulk_queue_renew(&bulk->peers[node].queue);
     bulk_wake(bulk);
+}
+
+void bulk_peer_round_trip(struct bulk *bulk, uint32_t node, uint64_t round_ns)
+{
+    struct bulk_peer *peer = &bulk->peers[node];
+    const bool is_first = peer->shortest_round_ns == 0; /* It may have waited for a handshake. */
+
+    if (is_first || round_ns < peer->shortest_round_ns) {
+        peer->shortest_round_ns = round_ns;
+    }
+    const bool is_distant = peer->shortest_round_ns > BULK_NEAR_NS;
+    if (!is_first && atomic_exchange(&peer->is_distant, is_distant) != is_distant) {
+        bulk_wake(bulk);
+    }
 }
 
 void bulk_peer_secret(struct bulk *bulk, uint32_t node, const uint8_t *secret, bool aes)

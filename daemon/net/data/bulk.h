@@ -113,6 +113,10 @@ int bulk_open(const struct bulk_config *config, struct bulk **ret, char *ret_tex
  */
 void bulk_peer(struct bulk *bulk, uint32_t node, uint64_t incarnation);
 
+/* A control message to @node has had a round trip of @round_ns. The shortest one decides whether
+ * the peer is distant, and so gets a larger send buffer. Loop thread. */
+void bulk_peer_round_trip(struct bulk *bulk, uint32_t node, uint64_t round_ns);
+
 /* With keys: a peer's secret of WIRE_DATA_SECRET_BYTES has come; nothing is sent to it before. */
 void bulk_peer_secret(struct bulk *bulk, uint32_t node, const uint8_t *secret, bool aes);
 

@@ -16,12 +16,17 @@
 /* Of a send's order: the number of its submission, below its priority. */
 #define BULK_ORDER_BITS 44
 
+/* Up to this round trip, the fixed send buffer of bulk_socket.c carries 4 Gbit/s or more. */
+#define BULK_NEAR_NS UINT64_C(1000000)
+
 struct bulk_peer {
     struct bulk_queue queue;
     _Atomic uint64_t incarnation; /* 0 = not up */
     atomic_uint heard;            /* stripes on which something came from it, as bits */
     atomic_uint stripes;          /* that it has, as its heartbeats say; 0 = unknown */
     char endpoint[ENDPOINT_MAX];  /* under the bulk's lock; "" = its address is not known yet */
+    uint64_t shortest_round_ns;   /* the loop thread's; 0 = none since it came up */
+    atomic_bool is_distant;
 };
 
 /* Of one stripe and peer; its thread's own. */
@@ -32,6 +37,7 @@ struct stripe_peer {
     bool acknowledge;  /* something is to be acknowledged */
     bool has_pipe;     /* push had a connection the last time */
     bool has_back;     /* likewise */
+    bool is_distant;   /* push was made for a distant peer */
     bool changed;      /* so ask again whether they have */
     uint64_t beat_ns;  /* when the last heartbeat was sent */
     uint64_t whole_ns; /* when both had the last time, or were made */

@@ -18,8 +18,12 @@
 #include <zmq.h>
 
 #define HWM (2 * BULK_CREDITS) /* never reached by what a window allows */
+/* Of a connection to a nearby peer, in the kernel, which doubles it, and allows 208 KiB if nobody
+ * has set more (net.core.wmem_max). Urgent frames wait behind it. With 64 KiB libzmq's threads need
+ * 5 to 10 % more processor time; with 2 MiB the network's queues drop frames of others. Linux sizes
+ * the buffer for a distant peer, whose link a fixed one would not fill. */
+#define SEND_BUFFER_BYTES (256 * 1024)
 
-/* Linux sizes the send buffer by the round trip. A fixed one would not fill a distant link. */
 static int socket_options(const struct bulk *bulk, void *socket)
 {
     const struct {
@@ -178,8 +182,11 @@ static int socket_connect(struct stripe *stripe, uint32_t node, enum data_role r
     /* Whoever answers at the peer's address has only its handshake to send. */
     const int64_t handshake_bytes = 1024;
     const int one = 1;
+    const bool is_distant = role == DATA_FRAMES && stripe->peers[node].is_distant;
+    const int send_buffer = is_distant ? -1 : SEND_BUFFER_BYTES;
     if (r == 0 &&
         (zmq_setsockopt(*ret, ZMQ_MAXMSGSIZE, &handshake_bytes, sizeof(handshake_bytes)) != 0 ||
+         zmq_setsockopt(*ret, ZMQ_SNDBUF, &send_buffer, sizeof(send_buffer)) != 0 ||
          zmq_setsockopt(*ret, ZMQ_RCVHWM, &one, sizeof(one)) != 0)) {
         r = err_origin(-zmq_errno());
     }

@@ -152,6 +152,22 @@ static void peer_renew(struct stripe *stripe, uint32_t node, uint64_t now_ns)
     }
 }
 
+/* A connection keeps its send buffer, so it is replaced at a time when no frame would be lost. */
+static void peer_follow_distance(struct stripe *stripe, uint32_t node, uint64_t now_ns)
+{
+    struct stripe_peer *peer = &stripe->peers[node];
+    const bool is_distant = atomic_load(&stripe->bulk->peers[node].is_distant);
+
+    if (peer->is_distant == is_distant || window_under_way(&peer->window) > 0) {
+        return;
+    }
+    peer->is_distant = is_distant;
+    peer->whole_ns = now_ns;
+    if (stripe_renew(stripe, node, &peer->push) < 0) {
+        peer->is_distant = !is_distant; /* The next round tries again. */
+    }
+}
+
 static bool stripe_serve(struct stripe *stripe, uint32_t node, uint64_t now_ns)
 {
     struct stripe_peer *peer = &stripe->peers[node];
@@ -172,6 +188,7 @@ static bool stripe_serve(struct stripe *stripe, uint32_t node, uint64_t now_ns)
     if (peer->push == NULL) {
         return false;
     }
+    peer_follow_distance(stripe, node, now_ns);
     if (peer->changed) {
         peer_look(stripe, node);
     }

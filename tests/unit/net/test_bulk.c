@@ -273,6 +273,22 @@ static void peers_with_names_are_reached_where_they_are_said_to_be(void **state)
     a_transfer_of_several_frames_arrives_whole(state);
 }
 
+static void only_the_shortest_of_several_round_trips_makes_a_peer_distant(void **state)
+{
+    struct fixture *fixture = *state;
+    struct bulk *bulk = fixture->nodes[0].bulk;
+    const atomic_bool *is_distant = &bulk->peers[1].is_distant;
+
+    bulk_peer_round_trip(bulk, 1, 30 * BULK_NEAR_NS);
+    assert_false(atomic_load(is_distant));
+    bulk_peer_round_trip(bulk, 1, 20 * BULK_NEAR_NS);
+    assert_true(atomic_load(is_distant));
+    a_transfer_of_several_frames_arrives_whole(state);
+    bulk_peer_round_trip(bulk, 1, BULK_NEAR_NS / 2);
+    bulk_peer_round_trip(bulk, 1, 20 * BULK_NEAR_NS);
+    assert_false(atomic_load(is_distant));
+}
+
 static void an_empty_transfer_arrives(void **state)
 {
     struct fixture *fixture = *state;
@@ -602,6 +618,8 @@ int main(void)
                                         teardown),
         cmocka_unit_test_setup_teardown(a_peer_that_keeps_the_first_frames_stops_no_sum_for_another,
                                         setup_one_stripe, teardown),
+        cmocka_unit_test_setup_teardown(
+            only_the_shortest_of_several_round_trips_makes_a_peer_distant, setup, teardown),
         cmocka_unit_test_setup_teardown(an_empty_transfer_arrives, setup, teardown),
         cmocka_unit_test_setup_teardown(what_nobody_expects_is_dropped_and_counted, setup,
                                         teardown),
