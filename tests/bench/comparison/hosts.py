@@ -120,7 +120,14 @@ class Hosts:
     def shape(self, netns, device):
         # A burst of 0.4 ms, but never less than one packet of 64 KiB, which TCP hands down whole.
         burst = max(128 * 1024, int(self.rate / 8 * 0.0004))
-        command(*f"tc -n {netns} qdisc add dev {device} root tbf rate {self.rate} burst {burst} latency 20ms".split())
+        command(*f"tc -n {netns} qdisc replace dev {device} root tbf rate {self.rate} burst {burst} latency 20ms".split())
+
+    def set_rate(self, rate):
+        """Changes the rate of all links. Open connections stay."""
+        self.rate = rate
+        for i, name in enumerate(self.names):
+            self.shape(name, "eth0")
+            self.shape(self.bridge, f"port{i}")
 
     def address(self, host):
         return f"10.77.0.{host + 1}"

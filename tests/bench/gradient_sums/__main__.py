@@ -1,7 +1,10 @@
-"""Runs a DDP script under SEQSYNC_SPLIT=2, with the daemon's sums and with those of Gloo.
+"""Compares the daemon's sums of gradients with those of Gloo.
 
+The parts node, link and memory run a DDP script under SEQSYNC_SPLIT=2, with either kind of sums.
 Each figure is that of the daemon over that of Gloo. The runs alternate, and each counts with its
 median step. A row has the median of the rounds, and their range over it.
+
+The methods of the other parts are in links.py and held_out.py.
 """
 
 import contextlib
@@ -18,6 +21,8 @@ from pathlib import Path
 import psutil
 import torch
 from comparison import hosts
+from gradient_sums.held_out import loss
+from gradient_sums.links import codecs, distant, hsdp
 from result_rows import Target, argument_parser, at_least, exact_row, finish, print_rows, ratio_row
 
 LENGTHS = {"split": 256, "short": 64}
@@ -133,12 +138,13 @@ def memory(args):
 
 
 def main():
-    parts = {part.__name__: part for part in (node, link, memory)}
+    parts = {part.__name__: part for part in (node, link, distant, codecs, hsdp, loss, memory)}
     parser = argument_parser("gradient-sums", __doc__)
     parser.add_argument("--part", action="append", choices=parts)
     parser.add_argument("--rounds", type=at_least(1), default=3)
     parser.add_argument("--tokens", type=at_least(100), default=2560, help="of the quickstart")
     args = parser.parse_args()
+    hosts.sweep()
     rows = []
     for name in args.part or parts:
         rows += print_rows(parts[name](args))

@@ -32,14 +32,18 @@ def timed_step(model, optimizer, tokens):
     return time.perf_counter() - start
 
 
-def main(path, steps, *lengths):
-    dist.init_process_group("gloo")
+def transformer():
     torch.manual_seed(0)
     # The step in the derivative of ReLU would magnify the rounding of a sum in later gradients.
     layer = nn.TransformerEncoderLayer(
         WIDTH, 8, 4 * WIDTH, dropout=0, activation="gelu", batch_first=True
     )
-    model = nn.parallel.DistributedDataParallel(nn.TransformerEncoder(layer, 6))
+    return nn.TransformerEncoder(layer, 6)
+
+
+def main(path, steps, *lengths):
+    dist.init_process_group("gloo")
+    model = nn.parallel.DistributedDataParallel(transformer())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     first = nn.utils.parameters_to_vector(model.parameters()).detach()
     torch.manual_seed(dist.get_rank())
