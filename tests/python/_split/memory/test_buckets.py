@@ -7,6 +7,8 @@ import torch
 from support.gpus import WITHOUT_VALUES, join
 from support.split.jobs import WIDTH, Net, cases, compare, compare_on_gpus, error
 from support.split.variable import set_variable
+from support.split.wide import Wide, added_by_a_step
+from support.versions import needs
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -115,31 +117,6 @@ def test_gradients_keep_their_values_when_they_leave_cached_blocks(gpus, tmp_pat
     gpus(compare_with_a_large_cache, tmp_path)
 
 
-class Wide(nn.Module):
-    """Has 256 MiB of weights, and about three times as much in activations."""
-
-    def __init__(self):
-        super().__init__()
-        self.layers = nn.ModuleList(
-            nn.Sequential(nn.Linear(1024, 4096), nn.GELU(), nn.Linear(4096, 1024)) for _ in range(8)
-        )
-
-    def forward(self, x):
-        for layer in self.layers:
-            x = x + layer(x)
-        return x.square().mean()
-
-
-def added_by_a_step(model, set_to_none=True):
-    frames = torch.zeros(1, 2560, 1024, device="cuda")
-    for _ in range(3):  # DDP rebuilds its buckets in the second step
-        torch.cuda.reset_peak_memory_stats()
-        before = torch.cuda.memory_allocated()
-        model(frames).backward()
-        model.zero_grad(set_to_none)
-    return torch.cuda.max_memory_allocated() - before
-
-
 def what_compare_records():
     record = RankRecord(0, 2, 1, "", {})
     update_split(record)
@@ -169,6 +146,23 @@ def check_peaks(folder):
 def test_later_turns_run_beside_no_gradients_or_the_cause_is_known(gpus, tmp_path):
     # With a hook, only the owner of the first turn keeps gradients.
     assert max(gpus(check_peaks, tmp_path, env=WITHOUT_VALUES)) > 0.75
+
+
+def check_lazy_buckets(folder):
+    join(folder)
+    set_variable(2)
+    with torch.device("cuda"):
+        lazy = DistributedDataParallel(Wide(), lazy_bucket_allocation=True)
+    with_parked_gradients = added_by_a_step(lazy)
+    assert "lazy_bucket_allocation" in what_compare_records()[1]
+    lazy.module.layers[0][0].weight.register_hook(lambda grad: None)  # which uses no buckets
+    assert with_parked_gradients <= added_by_a_step(lazy)
+
+
+@pytest.mark.thorough
+@needs("torch", "2.16", "lazy buckets")
+def test_turns_do_not_allocate_lazy_buckets(gpus, tmp_path):
+    gpus(check_lazy_buckets, tmp_path, env=WITHOUT_VALUES)
 
 
 class Tied(nn.Module):

@@ -903,10 +903,29 @@ def make_ddp_dynamic(ddp: Any) -> None:
     """Replaces the reducer of a static graph by one that finds the unused weights in each pass."""
     ddp.static_graph = False
     ddp.find_unused_parameters = True
-    ddp.reducer._remove_autograd_hooks()
+    rebuild_reducer(ddp)
+
+
+def can_rebuild_reducer(ddp: Any) -> bool:
+    """Returns False if the script has told the reducer something that a new one would not know."""
+    has_builtin_hook = has_communication_hook(ddp) and not ddp._comm_hooks
+    steps_in_backward = any(hasattr(p, "_in_backward_optimizers") for p in ddp.parameters())
+    finalizes_later = getattr(ddp, "require_manual_backward_finalization", False)
+    return not (has_builtin_hook or steps_in_backward or finalizes_later)
+
+
+def rebuild_reducer(ddp: Any) -> None:
+    """Gives `ddp` a new reducer, and its weights new autograd nodes on the current stream.
+
+    A node stays if the script has a reference to it, or a hook on it.
+    """
     weights, are_sparse = ddp._build_params_for_reducer()
+    hooked = [node_of(p) for p in weights if gradient_hook_tables(p, with_node=True)]
+    ddp.reducer._remove_autograd_hooks()
+    ddp.reducer = ddp.logger = None  # which frees the other nodes, and the buckets
     names = ddp._build_debug_param_to_name_mapping(weights)
     ddp._ddp_init_helper(weights, are_sparse, names, False)
+    del hooked
     for hook, state in ddp._comm_hooks:
         torch.distributed._register_comm_hook(ddp.reducer, state, hook)  # type: ignore[attr-defined]
 

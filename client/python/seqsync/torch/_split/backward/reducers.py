@@ -191,6 +191,8 @@ class DdpReducer(Reducer):
         self._lists_buckets = False
         self._has_marked = False
         self._mark_hooked_nodes()
+        # The weights with which DDP was built on a side stream, until its first call
+        self._built_aside = len(self.weights()) if _is_on_side_stream(ddp) else 0
 
     def _mark_hooked_nodes(self) -> None:
         """Marks the autograd nodes on which DDP has its hooks. Only DDP keeps them alive."""
@@ -224,6 +226,8 @@ class DdpReducer(Reducer):
                 "the script may still read old gradients in DDP's buckets, with "
                 "gradient_as_bucket_view=True; call zero_grad(set_to_none=False)"
             )
+        if getattr(self._ddp(), "lazy_bucket_allocation", False):
+            return "DDP has no buckets between two averages, with lazy_bucket_allocation=True"
         self._lists_buckets = self._lists_buckets or bool(compat.bucket_slots(self._ddp()))
         if not self._lists_buckets:
             return "DDP does not list its buckets, as with a sparse embedding; remove sparse=True"
@@ -265,7 +269,9 @@ class DdpReducer(Reducer):
         # many gradients while it averages. The dynamic one has the same results.
         if ddp.static_graph:
             compat.make_ddp_dynamic(ddp)
-            ddp_group.renew(ddp)
+            self._follow_new_reducer(ddp)
+        if self._built_aside:
+            self._leave_side_stream(ddp)
 
         def end_forward(original: Callable[[object], object], output: object) -> object:
             if self._is_arming:  # the backward pass runs inside the call of DDP
@@ -295,6 +301,25 @@ class DdpReducer(Reducer):
             if self.is_in_join:
                 stack.enter_context(_patches.ddp_join.wrapped(count_ranks))
             yield
+
+    def _leave_side_stream(self, ddp: Any) -> None:
+        """Has autograd accumulate on the default stream, if the script trains on that one.
+
+        Lightning and Fabric build DDP on a side stream, on which autograd then handles each
+        gradient. A turn creates and frees gradients. The allocator keeps each stream's blocks
+        apart, and is late to reuse a block that two streams have used.
+        """
+        count, self._built_aside = self._built_aside, 0
+        has_same_weights = count == len(self.weights()) and not self.skips_weights()
+        if has_same_weights and not _is_on_side_stream(ddp) and compat.can_rebuild_reducer(ddp):
+            compat.rebuild_reducer(ddp)
+            self._follow_new_reducer(ddp)
+            torch.cuda.empty_cache()  # The first buckets were blocks of the side stream.
+
+    def _follow_new_reducer(self, ddp: Any) -> None:
+        ddp_group.renew(ddp)
+        self._has_marked = False
+        self._mark_hooked_nodes()
 
     def begin(self, outside: dict[Node, Tensor]) -> None:
         self.may_overlap = not outside
@@ -382,6 +407,13 @@ class DdpReducer(Reducer):
         ddp = self._ddp()
         children = ddp.children() if ddp else ()  # whose walks the call shares
         return [p for child in children for p in tree.all_parameters(child) if p.requires_grad]
+
+
+def _is_on_side_stream(ddp: Any) -> bool:
+    device = getattr(ddp, "device", None)  # `replicate` sets it late
+    if device is None or device.type != "cuda":
+        return False
+    return torch.cuda.current_stream(device) != torch.cuda.default_stream(device)
 
 
 class DeepSpeedReducer(Reducer):
