@@ -171,6 +171,24 @@ def test_a_step_that_saves_little_memory_warns_once(ranks):
     ranks(badly_split)
 
 
+class Shifted(nn.Linear):
+    """Its one head leaves no axis for the split of its flattened scores."""
+
+    def forward(self, x):
+        n = x.shape[1]
+        flat = (super().forward(x) @ x.mT).flatten()
+        return F.pad(flat, (n, 0)).view(n, n + 1).softmax(-1).sin().cos().mean()
+
+
+def tensors_after_a_gather():
+    check_share(Shifted(8, 8), lambda model: model(torch.ones(1, 2100, 8)), "flatten at")
+
+
+@counts_activations
+def test_a_gather_is_the_cause_of_the_whole_tensors_that_follow(ranks):
+    ranks(tensors_after_a_gather)
+
+
 def undisturbed():
     model, reference = pair(nn.Sequential(nn.Linear(8, 8), nn.Tanh()))
     x = torch.randn(1, 64, 8)

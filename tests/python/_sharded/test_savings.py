@@ -188,6 +188,29 @@ def test_a_relative_shift_keeps_the_scores_sharded(ranks, n):
     ranks(relative_shift, n, workers=3)
 
 
+class ShiftedHeads(nn.Linear):
+    """Shifts the flattened scores of its two heads, as VITS does."""
+
+    def forward(self, x):
+        n = x.shape[1]
+        heads = super().forward(x).unflatten(2, (2, -1)).transpose(1, 2)
+        weights = (heads @ heads.mT).softmax(-1)
+        flat = F.pad(F.pad(weights, (0, n - 1)).flatten(2), (n, 0))
+        return flat.view(1, 2, n, 2 * n)[..., n // 2 : n // 2 + n] @ heads
+
+
+def flattened_scores(n):
+    torch.manual_seed(0)
+    x = torch.randn(1, n, 8)
+    whole_elements = 2 * n * 2 * n
+    assert largest_in_step(ShiftedHeads(8, 8), lambda model: model(x)) < 0.6 * whole_elements
+
+
+@pytest.mark.parametrize("workers", [2, pytest.param(3, marks=pytest.mark.thorough)])
+def test_long_flattened_scores_are_split_by_heads(ranks, workers):
+    ranks(flattened_scores, 1501, workers=workers)
+
+
 def merged_masks():
     torch.manual_seed(0)
     n = 96

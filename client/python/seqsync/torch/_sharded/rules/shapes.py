@@ -7,7 +7,8 @@ For 8 tokens on the ranks 0 0 0 0 1 1 1 1:
     (3, 8) -> (24,)    split along axis 0, where each rank has three ranges
     (8,)   -> (4, 2)   split along axis 0, on the ranks 0 0 1 1
 
-Data moves only if neither one axis nor two adjacent ones decide the rank.
+Data moves only if neither one axis nor two adjacent ones decide the rank, or if the merged axis
+would have too many indices, as flattened attention scores do.
 """
 
 from __future__ import annotations
@@ -154,6 +155,9 @@ def reshape(op: Op) -> object:
         x = one_axis(call, x)
         plan = _cached_plan(call, x, expected.shape)
     if plan is None:
+        x = _split_along_kept_axis(call, x, expected.shape)
+        plan = _cached_plan(call, x, expected.shape)
+    if plan is None:
         return NotImplemented
 
     sizes = geometry.resized(expected.shape, plan.axes, plan.placement.sizes)
@@ -161,6 +165,21 @@ def reshape(op: Op) -> object:
     if x is not op.args[0]:  # it has moved
         return _reshape_shard(op, plan, sizes, copies, x)
     return op.decide(_reshape_shard, plan, sizes, copies)
+
+
+def _split_along_kept_axis(call: SplitCall, x: SplitTensor, shape: torch.Size) -> SplitTensor:
+    """Moves the split to an axis that a reshape to `shape` leaves alone, if there is one."""
+    new_spans = set(itertools.pairwise(_boundaries(shape)))
+    old_spans = itertools.pairwise(_boundaries(x.shape))
+    kept = [axis for axis, span in enumerate(old_spans) if span in new_spans and x.shape[axis] > 1]
+    if not kept:
+        return x
+
+    def largest_share(axis: int) -> float:
+        return math.ceil(x.shape[axis] / call.group.size) / x.shape[axis]
+
+    axis = min(kept, key=largest_share)
+    return cast(SplitTensor, redistribute(x, call, (axis,), call.blocks(x.shape[axis])))
 
 
 def _reshape_shard(
