@@ -26,4 +26,5 @@ RECIPES = {
     "speech": Recipe("speech", "seconds", 1200, 24),
     "ctc": Recipe("ctc", "seconds", 3600, 70),
     "tts": Recipe("tts", "seconds", 1200, 22),
+    "tts-lightning": Recipe("tts_lightning", "seconds", 1200, 22),
 }

@@ -20,6 +20,7 @@ LENGTHS_REACHED = {
     "ctc": {2: 7.0, 8: 10.4},
     "dpo": {8: 6.4},  # These two miss the goal.
     "tts": {8: 5.7},
+    "tts-lightning": {8: 5.7},
 }
 LENGTH_SPREAD = 0.1  # since those figures are ratios of rounded lengths
 
@@ -52,6 +53,11 @@ def rows_of_runs(label, plain, split):
     """Compares two runs of the same size."""
     excess = max(split.phases[name].peak - phase.peak for name, phase in plain.phases.items())
     yield exact_row(f"{label}: peak above plain, worst phase", excess / GIB, "GiB", EXCESS_GIB)
+    reserved = max(phase.reserved for phase in split.phases.values())
+    of_plain = max(phase.reserved for phase in plain.phases.values())
+    allocated = max(phase.peak for phase in split.phases.values())
+    yield exact_row(f"{label}: reserved peak over plain", reserved / of_plain, "ratio", 1)
+    yield exact_row(f"{label}: reserved peak over allocated", reserved / allocated, "ratio")
     added = split.last_step.nccl - plain.last_step.nccl
     yield exact_row(f"{label}: seqsync's communicators", added / GIB, "GiB")
     share = 100 * split.activations / plain.activations

@@ -21,21 +21,13 @@ SIZES = {
 }
 
 
-class Recognizer(lightning.LightningModule):
+class Observed(lightning.LightningModule):
+    """Reports its phases. A subclass has a `model`, and the method `loss_of_next_batch`."""
+
     def __init__(self, options):
         super().__init__()
         self.lengths = common.own_lengths(options)
         self.validation_lengths = common.own_lengths(options, True)
-        with common.on_gpu(torch.float32):
-            self.model = Wav2Vec2ForCTC(Wav2Vec2Config(num_hidden_layers=options.layers, **SIZES))
-        self.model.freeze_feature_encoder()
-        self.model.gradient_checkpointing_enable()
-
-    def loss_of_next_batch(self, seconds):
-        audio = torch.randn(1, seconds * SAMPLE_RATE, device=self.device)
-        labels = torch.randint(1, 30, (1, LABELS), device=self.device)
-        scores = self.model(audio).logits.float().log_softmax(-1).transpose(0, 1)
-        return F.ctc_loss(scores, labels, [len(scores)], [LABELS])
 
     def training_step(self, *_):
         loss = self.loss_of_next_batch(self.lengths[self.global_step])
@@ -60,8 +52,23 @@ class Recognizer(lightning.LightningModule):
         common.log.end_phase("sanity" if self.trainer.sanity_checking else "validate")
 
 
-def main():
-    options = common.start(__doc__)
+class Recognizer(Observed):
+    def __init__(self, options):
+        super().__init__(options)
+        with common.on_gpu(torch.float32):
+            self.model = Wav2Vec2ForCTC(Wav2Vec2Config(num_hidden_layers=options.layers, **SIZES))
+        self.model.freeze_feature_encoder()
+        self.model.gradient_checkpointing_enable()
+
+    def loss_of_next_batch(self, seconds):
+        audio = torch.randn(1, seconds * SAMPLE_RATE, device=self.device)
+        labels = torch.randint(1, 30, (1, LABELS), device=self.device)
+        scores = self.model(audio).logits.float().log_softmax(-1).transpose(0, 1)
+        return F.ctc_loss(scores, labels, [len(scores)], [LABELS])
+
+
+def train_under_lightning(description, make_module):
+    options = common.start(description)
     trainer = lightning.Trainer(
         accelerator="cuda",
         devices=common.ranks(),
@@ -75,12 +82,16 @@ def main():
         enable_model_summary=False,
     )
     trainer.fit(
-        Recognizer(options),
+        make_module(options),
         DataLoader(range(common.ranks() * options.steps)),
         DataLoader(range(common.ranks())),
     )
     trainer.save_checkpoint("last.ckpt", weights_only=True)
     common.log.end_phase("save")
+
+
+def main():
+    train_under_lightning(__doc__, Recognizer)
 
 
 if __name__ == "__main__":
