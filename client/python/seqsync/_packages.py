@@ -59,7 +59,7 @@ def _marked(column: str) -> frozenset[str]:
 SKIPPED_FRAMES = _marked("frames")
 # They count processes throughout, or integrations/trainer.py adapts them.
 KNOWN_COLLECTIVES = _marked("collectives")
-# Their hooks on modules are known. For PyTorch, _models/hooks.py names single modules.
+# Their hooks on modules are known. For PyTorch, _models/call/hooks.py names single modules.
 KNOWN_HOOKS = _marked("hooks")
 # Inside a model of transformers, their functions do not rule out a shortcut.
 KNOWN_FUNCTIONS = _marked("functions")

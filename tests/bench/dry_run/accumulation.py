@@ -18,10 +18,10 @@ from result_rows import Target, exact_row
 from dry_run import ranks, turns, workloads
 from dry_run.workloads import GROUP, HOST_SPREAD, K
 from seqsync.torch._internals import tree
-from seqsync.torch._split.calls import beginning, facts, skipping
+from seqsync.torch._split.calls import beginning, fitting_facts, skipping
 from seqsync.torch._split.decision import agreement
 from seqsync.torch._split.model import watched
-from seqsync.torch._split.short.ahead import Ahead
+from seqsync.torch._split.prediction.ahead import Ahead
 
 WHOLE = 16, 512, 2 * K, 8 * K, 16 * K, 32 * K
 IN_TURNS = 4 * K, 16 * K, 32 * K
@@ -153,12 +153,12 @@ def _inputs(tokens):
 def _summary(model, ahead, inputs):
     model.short_calls.ahead = ahead
     shape = skipping._shape_of(model, inputs)
-    own = facts.assess(model, model.module, inputs, shape, in_trainer=True)
+    own = fitting_facts.assess(model, model.module, inputs, shape, in_trainer=True)
     summary = agreement.Summary(
         size=1,
         fits_whole=own.fit.is_whole,
         least_ranks=own.fit.least_ranks or GROUP,
         peaks=own.peaks,
-        cost=facts.cost_for_balance(model, model.module, own, shape),
+        cost=fitting_facts.cost_for_balance(model, model.module, own, shape),
     )
     return skipping.looking_ahead(model, model.module, inputs, shape, summary)[0]

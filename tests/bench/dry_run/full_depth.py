@@ -13,7 +13,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from dry_run import models, operations, ranks
-from seqsync.torch._split.short.demand import Demand
+from seqsync.torch._split.prediction.demand import Demand
 
 CONTEXT_BYTES = 2 << 30  # assumed, for CUDA's context and the workspaces of cuDNN
 

@@ -27,8 +27,8 @@ from dry_run import host, operations, ranks, turns, workloads
 from dry_run.figures import Figures
 from dry_run.published import error_rows
 from dry_run.ranks import Job, Run
-from seqsync.torch._models.cost import AssumedTransformer
-from seqsync.torch._split.short import planner
+from seqsync.torch._models.call.cost import AssumedTransformer
+from seqsync.torch._split.prediction import planner
 
 TOKENS = 2**20
 GPUS = 8

@@ -20,7 +20,7 @@ from dry_run import full_depth, host, operations, ranks, workloads
 from dry_run.figures import Figures
 from dry_run.ranks import Job, Run
 from seqsync.torch._core.gpu import cudnn_plans
-from seqsync.torch._split.short.planner import Planner
+from seqsync.torch._split.prediction.planner import Planner
 from seqsync.torch._split.state import operands
 
 DEPTH = 3

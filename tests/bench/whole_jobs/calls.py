@@ -6,7 +6,7 @@ from typing import NamedTuple
 import mock_gpu
 import torch
 
-from seqsync.torch._split.calls import facts
+from seqsync.torch._split.calls import fitting_facts
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
 from whole_jobs.recipes import common
@@ -38,7 +38,7 @@ class CallObserver(common.Log):
         self._peak = self._nccl = 0
         self._sizes = None  # of a call that is offered, and may be fitted again
         assess, count_call, backward = (
-            facts.assess,
+            fitting_facts.assess,
             WatchedModel.count_call,
             torch.Tensor.backward,
         )
@@ -57,7 +57,7 @@ class CallObserver(common.Log):
             backward(*args, **kwargs)
             self._end_calls()
 
-        facts.assess = observed_assess
+        fitting_facts.assess = observed_assess
         WatchedModel.count_call = observed_count
         torch.Tensor.backward = observed_backward
 
@@ -99,10 +99,10 @@ class CallObserver(common.Log):
 
 def _predictions(model, module, shape, found):
     if not torch.is_grad_enabled():
-        prediction = facts.predict_without_gradients(model, module, shape, found.tokens)
+        prediction = fitting_facts.predict_without_gradients(model, module, shape, found.tokens)
         return {1: prediction.whole[found.fit.defers_logits]} if prediction else {}
     limits = model.short_calls.limits(module, True)
-    nearest = limits.nearest(facts.kind_of_call(model, module), shape, found.tokens)
+    nearest = limits.nearest(fitting_facts.kind_of_call(model, module), shape, found.tokens)
     if not (nearest.demand and nearest.is_in_reach):
         return {}
     size = nearest.tokens, shape.samples

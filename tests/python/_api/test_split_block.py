@@ -153,7 +153,7 @@ def training_method():
     model, reference = denoisers()
     no_block = contextlib.nullcontext
     assert compare(model, reference, no_block) == [1, 1]
-    with mock.patch("seqsync.torch._models.outputs.WHOLE_BYTES", 0):
+    with mock.patch("seqsync.torch._models.call.outputs.WHOLE_BYTES", 0):
         assert is_sharded(compare(model, reference, no_block))
         compare_lone_reads(model, reference, no_block, (directly, directly))
         with pytest.warns(SeqsyncWarning, match="checkpointed on its own.*torch.split"):
@@ -209,7 +209,7 @@ def wrapped_step(prepare):
     step = prepare(TrainingStep(model))
     x = torch.randn(1, TOKENS, 4)
     for block, run in (contextlib.nullcontext, directly), (split, checkpoint), (split, reentrant):
-        with mock.patch("seqsync.torch._models.outputs.WHOLE_BYTES", 0):
+        with mock.patch("seqsync.torch._models.call.outputs.WHOLE_BYTES", 0):
             step(x, block, run).backward()
         TrainingStep(reference)(x, contextlib.nullcontext, run).backward()
         gradients = [p.grad for p in model.parameters()]

@@ -20,8 +20,8 @@ from torch.utils._pytree import tree_map_only
 
 import seqsync.torch
 from seqsync.torch import parallelize, rank, verify
-from seqsync.torch._models import model_state
 from seqsync.torch._models.adapter import Adapter
+from seqsync.torch._models.verification import model_state
 
 
 def around(middle, **options):
@@ -275,7 +275,9 @@ def changed_weights(can_share):
     model[2].bias.data += rank()
     before = [p.clone() for p in model.parameters()]
     group = Adapter.needed(model).context.runtime.group
-    no_file = mock.patch("seqsync.torch._models.host_copies._file_in_memory", side_effect=OSError)
+    no_file = mock.patch(
+        "seqsync.torch._models.verification.host_copies._file_in_memory", side_effect=OSError
+    )
     with contextlib.nullcontext() if can_share else no_file:
         with contextlib.suppress(KeyError), model_state.restoring(model, True, group):
             for p in model.parameters():

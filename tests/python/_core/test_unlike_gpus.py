@@ -12,7 +12,7 @@ from torch import nn
 
 import seqsync.torch
 from seqsync.torch import Context, parallelize, rank, turns, unsplit
-from seqsync.torch._models.separate.adapter import SeparateAdapter
+from seqsync.torch._modes.separate.adapter import SeparateAdapter
 
 UNLIKE = [mock_gpu.settings(capability=86), mock_gpu.settings(capability=89)]
 ALIKE = 72 * 1536  # the threads of the smaller GPU, and so the elements that both draw alike

@@ -28,7 +28,7 @@ VISION |= {"num_attention_heads": 2, "image_size": 16, "patch_size": 4}
 
 def with_sharded_outputs(function, *arguments):
     with (
-        mock.patch("seqsync.torch._models.outputs.WHOLE_BYTES", 0),
+        mock.patch("seqsync.torch._models.call.outputs.WHOLE_BYTES", 0),
         mock.patch("seqsync.torch._sharded.logits.head.SMALL_BYTES", 0),
     ):
         return function(*arguments)

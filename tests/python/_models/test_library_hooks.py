@@ -14,7 +14,7 @@ from torch import nn
 from transformers.activations import NewGELUActivation
 
 import seqsync
-from seqsync.torch._models import hooks
+from seqsync.torch._models.call import hooks
 
 LIMIT = 0.003
 

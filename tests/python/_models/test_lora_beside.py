@@ -13,7 +13,7 @@ from torch.utils._python_dispatch import return_and_correct_aliasing
 
 import seqsync
 from seqsync.torch import Speeds, data_parallel_rank, parallelize, rank, register_rule, verify
-from seqsync.torch._models import comparison, model_state
+from seqsync.torch._models.verification import comparison, model_state
 
 
 def step(model, tokens=64):

@@ -17,7 +17,7 @@ from torch.utils.checkpoint import checkpoint
 
 from seqsync.torch._core.averaging import owners
 from seqsync.torch._internals import compat
-from seqsync.torch._models.frameworks import scales_own_loss
+from seqsync.torch._models.call.frameworks import scales_own_loss
 
 
 def recompute():

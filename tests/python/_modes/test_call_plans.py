@@ -14,9 +14,9 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from seqsync.errors import Error
 from seqsync.torch import Context, Speeds, parallelize, unsplit
-from seqsync.torch._models.cost import Cost, CostModel, Inputs
-from seqsync.torch._models.counts import Counting, can_count
-from seqsync.torch._models.separate import plan
+from seqsync.torch._models.call.cost import Cost, CostModel, Inputs
+from seqsync.torch._models.explain.counts import Counting, can_count
+from seqsync.torch._modes.separate import plan
 
 WIDTH = 8
 

@@ -44,8 +44,8 @@ from torch.utils.checkpoint import checkpoint
 
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import Speeds, explain, parallelize, rank, world_size
-from seqsync.torch._models.separate import plan, subgroups
-from seqsync.torch._models.separate.state import LentState
+from seqsync.torch._modes.separate import plan, subgroups
+from seqsync.torch._modes.separate.state import LentState
 
 
 def draw_plan(rng):
@@ -261,7 +261,7 @@ def state_in_objects(folder):
     assert sum(type(x) is LentState for x in gc.get_objects()) <= 2  # those of the latest step
 
     model.writer = types.SimpleNamespace(lines=[]) if rank() == 0 else None
-    with mock.patch("seqsync.torch._models.separate.state.warn") as warn:
+    with mock.patch("seqsync.torch._modes.separate.state.warn") as warn:
         compare(model, reference, step)
     assert "different kinds of object in writer" in warn.call_args.args[0]
 

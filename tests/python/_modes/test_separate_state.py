@@ -31,7 +31,7 @@ from torch.nn.parallel import DistributedDataParallel
 import seqsync
 from seqsync.errors import UnsupportedError
 from seqsync.torch import explain, parallelize, rank, verify
-from seqsync.torch._models.separate import unsent
+from seqsync.torch._modes.separate import unsent
 from seqsync.torch._split.state.reach import Reach
 
 LOSSES = []

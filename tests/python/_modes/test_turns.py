@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import seqsync.torch
-from seqsync.torch._models.batch_loop import timing
+from seqsync.torch._modes.batch_loop import timing
 
 
 def in_ddp(module, optimizer):

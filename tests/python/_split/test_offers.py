@@ -44,7 +44,7 @@ from torch.nn.parallel import DistributedDataParallel
 import seqsync.torch
 from seqsync.torch._internals import compat
 from seqsync.torch._split.model.failures import Failures
-from seqsync.torch._split.short.planner import Planner
+from seqsync.torch._split.prediction.planner import Planner
 from seqsync.torch._split.waiting import offers
 from seqsync.torch._transport.group import Group
 

@@ -20,7 +20,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 import seqsync.torch
 from seqsync._session import Session
 from seqsync.torch._models.adapter import Adapter
-from seqsync.torch._split.short.tokens import TokenCounts, sizes_of
+from seqsync.torch._split.prediction.tokens import TokenCounts, sizes_of
 
 prerelease = pytest.mark.prerelease
 needs_fsdp = needs("torch", "2.6", "FSDP2 on CPUs")

@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import rnn
 
 import seqsync.torch
-from seqsync.torch._models.counts import counting
+from seqsync.torch._models.explain.counts import counting
 
 pytestmark = pytest.mark.slow
 

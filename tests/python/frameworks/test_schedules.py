@@ -19,7 +19,7 @@ from transformers import Trainer, TrainingArguments
 
 import seqsync.torch
 from seqsync.integrations.max_steps import MaxStepsCheck
-from seqsync.torch._models import hooks
+from seqsync.torch._models.call import hooks
 
 STEPS = 4
 ACCUMULATION = 2

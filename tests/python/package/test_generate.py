@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from seqsync.torch._models.cost import Cost
-from seqsync.torch._models.separate import plan
+from seqsync.torch._models.call.cost import Cost
+from seqsync.torch._modes.separate import plan
 
 TOP = Path(__file__).parents[3]
 EXAMPLES = TOP / "client" / "python" / "examples"

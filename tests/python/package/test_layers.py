@@ -27,22 +27,27 @@ IMPORTS = {
     "torch._transport.memory",
     "torch._sharded": "torch._plan torch._core torch._transport.layout torch._transport.group "
     "torch._transport.memory torch._internals",
-    "torch._models.separate.plan": "torch._plan torch._transport.group torch._transport.job",
+    "torch._modes.separate.plan": "torch._plan torch._transport.group torch._transport.job "
+    "torch._models",
     "torch._models.transformers.own_function": "torch._plan torch._core torch._kernels "
     "torch._sharded",
     "torch._models.transformers.padding": "_option_variables torch._core torch._sharded",
-    "torch._models.model_state": "torch._core torch._transport.group torch._transport.parts",
-    "torch._models.parallelize": "integrations.accelerate integrations.trainer torch._plan "
-    "torch._core",
+    "torch._models.verification.model_state": "torch._core torch._transport.group "
+    "torch._transport.parts",
+    "torch._api.parallelize": "integrations.accelerate integrations.trainer torch._plan "
+    "torch._core torch._models torch._modes.separate",
+    "torch._api": "torch._plan torch._core torch._sharded torch._transport.group torch._models",
     "torch._split": f"{SESSION} torch._core torch._sharded torch._transport.group "
     "torch._transport.memory torch._transport.parts torch._models torch._internals.profiling "
     "torch._internals.fsdp1_state torch._transport.daemon_sum _option_variables "
     "_launching.attempt _launching.launch",
     "torch._models": "torch._internals.dynamo torch._plan torch._core torch._sharded "
     "torch._internals.versions torch._transport.group",
-    "torch._elastic": f"{SESSION} {LAYERS} torch._models torch._released",
-    "torch._samples": "torch._core torch._sharded torch._models torch._transport.group",
-    "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._elastic torch._samples",
+    "torch._modes.elastic": f"{SESSION} {LAYERS} torch._models torch._released",
+    "torch._modes": "torch._plan torch._core torch._sharded torch._transport.group torch._models",
+    "torch._samples": "torch._core torch._sharded torch._models torch._transport.group torch._api",
+    "torch": f"_c {SESSION} {LAYERS} torch._sharded torch._models torch._api torch._modes "
+    "torch._samples",
 }
 FAMILIES = ("torch._models.transformers",)
 CALLS_C = "torch._transport", "torch._kernels.native"
@@ -62,7 +67,7 @@ CIRCLES = [
     # `parallelize` hands a trainer or an accelerator to its integration, which uses the public API.
     {
         "torch.__init__",
-        "torch._models.parallelize",
+        "torch._api.parallelize",
         *(f"integrations.{name}" for name in ("accelerate", "generation", "trainer", "trl")),
     },
 ]
@@ -230,12 +235,19 @@ def test_the_package_keeps_the_rules():
         ("torch._core.step", "from seqsync.torch._plan.mask import _count", "private name"),
         ("torch._core.step", "torch._C._current_graph_task_id()", "uses _C"),
         ("torch._core.step", "from torch.utils._pytree import tree_map", "private name"),
-        ("torch._models.outputs", "import seqsync.torch._models.transformers", "another family"),
+        (
+            "torch._models.call.outputs",
+            "import seqsync.torch._models.transformers",
+            "another family",
+        ),
         ("torch._models.adapter", "context._steps = 0", "uses _steps"),
-        ("torch._elastic.loop", "getattr(context, '_job')", "uses _job"),
-        ("torch._elastic.loop", "vars(model)['_seqsync']", "_seqsync is used in"),
+        ("torch._modes.elastic.loop", "getattr(context, '_job')", "uses _job"),
+        ("torch._modes.elastic.loop", "vars(model)['_seqsync']", "_seqsync is used in"),
         ("_c", "def f(x): return x" + " or x" * 21, "over 20 branches"),
         ("torch._split.state.reach", "from seqsync.torch._split.turns import heap", "higher layer"),
+        ("torch._split.calls.entry", "from seqsync.torch._api.verify import verify", "imports"),
+        ("torch._split.calls.entry", "from seqsync.torch._modes.batch_loop import loop", "imports"),
+        ("torch._models.adapter", "from seqsync.torch._modes.separate import plan", "imports"),
         ("_session", "import seqsync.torch", "imports"),
     ],
 )

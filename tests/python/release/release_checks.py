@@ -21,6 +21,7 @@ CONTINUED = {
     "07dc2b9a": "07dc2b9a.pt",
     "dedd0721": "dedd0721.pt",
     "0887eb71": "0887eb71.pt",
+    "8836ae37": "8836ae37.pt",
 }
 
 

@@ -50,6 +50,7 @@ JOBS = {
     "07dc2b9a": (llama, bloom, plain, mmdit, checkpointed, separate),
     "dedd0721": (llama, bloom, plain, mmdit, checkpointed, separate),
     "0887eb71": (llama, bloom, plain, mmdit, checkpointed, separate),
+    "8836ae37": (llama, bloom, plain, mmdit, checkpointed, separate),
 }
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from seqsync.torch import _released
 
-RELEASES = "a3e76d3", "5f1cce2", "022cc5ab", "a165be47", "07dc2b9a", "dedd0721", "0887eb71"
+RELEASES = "a3e76d3 5f1cce2 022cc5ab a165be47 07dc2b9a dedd0721 0887eb71 8836ae37".split()
 FOLDER = "client/python/"
 # These were undocumented parts of mechanisms that no longer exist, and 0.6 was released without
 # them. The first two are of 0.4. With the others, 0.5 ran a loop's body once for each turn.
@@ -79,6 +79,19 @@ def load_moved_names():
 
 def test_every_moved_name_can_be_unpickled(ranks):
     ranks(load_moved_names, workers=1)
+
+
+def load_regrouped_names():
+    for folder, _, names in _released._REGROUPED:
+        for module in (f"seqsync.torch.{folder}.{name}" for name in names.split()):
+            source = git("show", f"8836ae37:{FOLDER}{module.replace('.', '/')}.py")
+            for name, node in definitions(ast.parse(source).body):
+                if isinstance(node, ast.FunctionDef | ast.ClassDef) and not name.startswith("_"):
+                    assert callable(pickle.loads(f"c{module}\n{name}\n.".encode()))
+
+
+def test_the_names_in_regrouped_modules_can_be_unpickled(ranks):
+    ranks(load_regrouped_names, workers=1)
 
 
 def test_a_lost_name_or_argument_is_found():

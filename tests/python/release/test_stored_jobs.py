@@ -46,6 +46,7 @@ JOBS = [
     *(("07dc2b9a", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
     *(("dedd0721", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
     *(("0887eb71", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
+    *(("8836ae37", name) for name in ("llama", "bloom", "plain", "mmdit", "checkpointed")),
 ]
 FOR_EVERY_COMMIT = ("a3e76d3", "llama"), ("a3e76d3", "explicit"), ("0887eb71", "checkpointed")
 
@@ -118,7 +119,9 @@ def go_on_with_separate_batches(release):
         assert_close(torch.tensor(losses), torch.tensor(expected["losses"]))
 
 
-@pytest.mark.parametrize("release", ["022cc5ab", "a165be47", "07dc2b9a", "dedd0721", "0887eb71"])
+@pytest.mark.parametrize(
+    "release", ["022cc5ab", "a165be47", "07dc2b9a", "dedd0721", "0887eb71", "8836ae37"]
+)
 def test_a_pickled_job_with_separate_batches_goes_on(ranks, release):
     skip_with_older_libraries(release)
     ranks(go_on_with_separate_batches, release)

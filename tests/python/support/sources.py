@@ -19,17 +19,17 @@ USE_PRIVATE_TORCH = [
 FOREIGN = {
     "_packages": "_current_frames _getframe",
     "errors": "_getframe _showwarnmsg_impl",
-    "torch._split.short.limits": "_attn_implementation",
+    "torch._split.prediction.limits": "_attn_implementation",
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
     "_global_forward_pre_hooks _root_pre_forward _C _dynamo _set_lru_cache "
     "_has_any_global_hook _gradient_checkpointing_func",
     "torch._models.adapter": "_cp_plan",
-    "torch._models.compiled_layers": "_z3_leaf",
+    "torch._models.layers.compiled_layers": "_z3_leaf",
     "torch._models.wrap": "_gradient_checkpointing_func",
     "torch._split": "_clean_inflight_param_registry _current_frames _fields _getframe _make "
     "_replace _running_engine_backward",
-    "torch._models.batch_loop.collectives": "_getframe",
-    "torch._models.frameworks": "_is_accelerate_prepared",
+    "torch._models.turn.collectives": "_getframe",
+    "torch._models.call.frameworks": "_is_accelerate_prepared",
     "integrations.collectives": "_getframe",
     "integrations.split": "_metrics",
     "integrations.lightning": "_accelerator_connector",

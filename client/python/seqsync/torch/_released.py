@@ -45,10 +45,21 @@ _MOVED = {
     "_models.turns.in_call.results": {"_UnaskedCache": "_split.outputs.caches.UnaskedCache"},
     "_models.turns.in_call": {},
     "_models.turns.adapter": {
-        name: f"_models.batch_loop.adapter.{name}" for name in ("TurnAdapter", "PlainRunContext")
+        name: f"_models.turn.adapter.{name}" for name in ("TurnAdapter", "PlainRunContext")
     },
     "_models.turns": {},
 }
+
+# These modules of release 0.9 have only changed their folder: (then, now, their names)
+_REGROUPED = (
+    ("_models", "_api", "caches data_parallel losses parallelize register split_block verify"),
+    ("_models", "_models.explain", "record report"),
+    ("_models", "_models.layers", "compiled_layers fast_paths rows"),
+    ("_models", "_modes", "separate.adapter"),
+    ("_models.batch_loop", "_models.turn", "adapter error_notes"),
+    ("_models.batch_loop", "_modes.batch_loop", "loop"),
+    ("_elastic", "_modes.elastic", "loop state"),
+)
 
 # The methods with which an adapter of commit a3e76d3 has wrapped a model and its modules.
 _ADAPTER_METHODS = "_root", "_layer", "_switch", "_split_point", "_norm", "_head"
@@ -95,6 +106,10 @@ def _root(
 def install() -> None:
     for name in _MOVED:
         sys.modules[f"seqsync.torch.{name}"] = _Moved(f"seqsync.torch.{name}")
+    for old, new, names in _REGROUPED:
+        for name in names.split():
+            module = importlib.import_module(f"seqsync.torch.{new}.{name}")
+            sys.modules[f"seqsync.torch.{old}.{name}"] = module
     # A subclass would not do: commit 5f1cce2 stores such a model again with `Adapter` itself.
     adapter_class = _resolve("_models.adapter.Adapter")
     for name in _ADAPTER_METHODS:

@@ -33,7 +33,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from seqsync.torch import Context, Mask, _timing, parallelize, rank, world_size
 from seqsync.torch._kernels import fused, names
 from seqsync.torch._kernels.options import Options
-from seqsync.torch._models.comparison import has_tf32_products
+from seqsync.torch._models.verification.comparison import has_tf32_products
 from seqsync.torch._samples import all_samples
 from seqsync.torch._samples.report import check_kernels
 

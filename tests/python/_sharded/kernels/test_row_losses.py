@@ -94,7 +94,7 @@ def losses_on_logits(_):
     losses = of_trl, functools.partial(of_flash_attention, module["cross_entropy_loss"])
     with (
         mock.patch("seqsync.torch._sharded.logits.head.SMALL_BYTES", 0),
-        mock.patch("seqsync.torch._models.outputs.WHOLE_BYTES", 0),
+        mock.patch("seqsync.torch._models.call.outputs.WHOLE_BYTES", 0),
     ):
         compare(2, [("DDP", functools.partial(training, loss)) for loss in losses])
 

@@ -1,6 +1,6 @@
 """The decision between a whole call and a turn, as tables of facts. No rank runs here.
 
-`python -m _split.auto.test_decision`, in tests/python, writes the manual's table of reasons.
+`python -m _split.decision.test_decision`, in tests/python, writes the manual's table of reasons.
 """
 
 import ast
@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 from support.sources import SOURCES
 
-from seqsync.torch._models.cost import Cost
+from seqsync.torch._models.call.cost import Cost
 from seqsync.torch._split.decision import agreement, fitting, joining
 from seqsync.torch._split.decision.agreement import ALL_FREE, CommonCall, Peaks, Question, Summary
 from seqsync.torch._split.decision.fitting import BatchFacts, Fit, Prediction, Room, WholeNeed
 from seqsync.torch._split.decision.joining import Callee, Offer, Place, TrainingFacts
 from seqsync.torch._split.decision.reasons import Reason
-from seqsync.torch._split.short.ahead import Ahead
+from seqsync.torch._split.prediction.ahead import Ahead
 
 PAGE = Path(__file__).parents[4] / "docs/reference/turns.md"
 TABLE = re.compile(r"(?<=\| if \| the call \|\n\|---\|---\|\n)(\|.*\n)*")
@@ -279,7 +279,7 @@ def test_a_summary_keeps_its_fields_between_the_ranks():
 
 
 def test_the_folder_imports_nothing_that_has_effects():
-    allowed = "__future__ collections.abc enum math typing seqsync.torch._models.cost".split()
+    allowed = "__future__ collections.abc enum math typing seqsync.torch._models.call.cost".split()
     for module in (x for x in SOURCES if "._split.decision." in x):
         for node in ast.walk(ast.parse(SOURCES[module])):
             if isinstance(node, ast.Import | ast.ImportFrom):

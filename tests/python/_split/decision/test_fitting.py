@@ -35,7 +35,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._split.decision import fitting
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.watched import MARK
-from seqsync.torch._split.short import room
+from seqsync.torch._split.prediction import room
 
 pytestmark = pytest.mark.slow
 

@@ -23,7 +23,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from seqsync.torch._split.model.watched import WatchedModel
-from seqsync.torch._split.short import room
+from seqsync.torch._split.prediction import room
 
 pytestmark = pytest.mark.thorough
 

@@ -22,7 +22,7 @@ from support.split.restarts import Service, is_split_rank_0
 from support.split.short import LanguageModel
 
 from seqsync._holds import gate
-from seqsync.torch._split.short.demand import Demand
+from seqsync.torch._split.prediction.demand import Demand
 
 pytestmark = pytest.mark.slow
 thorough = pytest.mark.thorough

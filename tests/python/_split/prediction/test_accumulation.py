@@ -15,8 +15,8 @@ from support.versions import needs
 from seqsync.torch._split.decision import fitting
 from seqsync.torch._split.model.meetings import Meetings
 from seqsync.torch._split.model.watched import MARK
+from seqsync.torch._split.prediction import room
 from seqsync.torch._split.reporting import training as training_module
-from seqsync.torch._split.short import room
 
 pytestmark = [pytest.mark.slow, needs("torch", "2.9", "the count of activations")]
 

@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from seqsync.torch._sharded.reporting.footprint import Footprint, WholeCall
-from seqsync.torch._split.short.ahead import Ahead
-from seqsync.torch._split.short.demand import AttentionBytes, Demand, WeightBytes
-from seqsync.torch._split.short.measured import Integers, Measured, nearest_of
-from seqsync.torch._split.short.tokens import Shape, has_counted_prompt
+from seqsync.torch._split.prediction.ahead import Ahead
+from seqsync.torch._split.prediction.demand import AttentionBytes, Demand, WeightBytes
+from seqsync.torch._split.prediction.measured import Integers, Measured, nearest_of
+from seqsync.torch._split.prediction.tokens import Shape, has_counted_prompt
 
 
 def shape_of(source, target=0, **integers):

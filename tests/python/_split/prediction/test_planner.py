@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from seqsync.torch import Context
-from seqsync.torch._models.cost import AssumedTransformer
-from seqsync.torch._split.short.planner import cost_of_turn
+from seqsync.torch._models.call.cost import AssumedTransformer
+from seqsync.torch._split.prediction.planner import cost_of_turn
 
 ATTENTION = [(4096, 4096), (1024, 4096), (1024, 4096), (4096, 4096)]
 LAYER = [*ATTENTION, (14336, 4096), (14336, 4096), (4096, 14336)]

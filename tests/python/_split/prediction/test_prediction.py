@@ -15,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 
 from seqsync.torch._internals import compat
 from seqsync.torch._split.model.watched import MARK
-from seqsync.torch._split.short import head
+from seqsync.torch._split.prediction import head
 
 pytestmark = pytest.mark.skipif(
     not compat.SHOWS_SAVED_TENSORS, reason="this PyTorch does not show its saved tensors"

@@ -4,7 +4,7 @@ import mock_gpu
 import pytest
 import torch
 
-from seqsync.torch._split.short import room
+from seqsync.torch._split.prediction import room
 
 GIB = 1 << 30
 VERSION_1 = "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"

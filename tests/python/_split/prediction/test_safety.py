@@ -22,8 +22,8 @@ import seqsync.torch
 from seqsync.torch._split.decision import agreement, fitting
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.watched import MARK
+from seqsync.torch._split.prediction import room
 from seqsync.torch._split.reporting.training import training
-from seqsync.torch._split.short import room
 
 pytestmark = [pytest.mark.slow, needs("torch", "2.9", "the count of activations")]
 

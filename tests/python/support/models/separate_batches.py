@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 from seqsync.torch import rank, world_size
-from seqsync.torch._models.separate import plan
+from seqsync.torch._modes.separate import plan
 from support.parity import assert_close, assert_same_gradients, pair
 
 BOTH = [range(2), range(2)]

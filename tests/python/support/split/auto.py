@@ -10,10 +10,10 @@ import torch
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.meetings import Meetings
 from seqsync.torch._split.model.watched import WatchedModel
+from seqsync.torch._split.prediction import room
+from seqsync.torch._split.prediction.demand import Demand
+from seqsync.torch._split.prediction.limits import Limits
 from seqsync.torch._split.reporting.training import training
-from seqsync.torch._split.short import room
-from seqsync.torch._split.short.demand import Demand
-from seqsync.torch._split.short.limits import Limits
 from support.split.jobs import compare
 
 

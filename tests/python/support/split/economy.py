@@ -26,7 +26,7 @@ import torch.distributed as dist
 from torch import nn
 
 from seqsync.torch._split.decision import agreement
-from seqsync.torch._split.short.demand import layers_of
+from seqsync.torch._split.prediction.demand import layers_of
 from seqsync.torch._split.state.operands import Operands
 from support.gpus import fully_shard, join
 from support.split.variable import set_variable

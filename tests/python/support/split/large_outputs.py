@@ -19,8 +19,8 @@ def assert_lazy(x):
 
 def with_small_limits(function, *arguments):
     with (
-        mock.patch("seqsync.torch._models.outputs.LARGE_BYTES", 1024),
-        mock.patch("seqsync.torch._models.split_call._small_bytes", lambda *_: 1024),
+        mock.patch("seqsync.torch._models.call.outputs.LARGE_BYTES", 1024),
+        mock.patch("seqsync.torch._models.call.split_call._small_bytes", lambda *_: 1024),
         mock.patch("seqsync.torch._split.turns.request._OFFLOADED_BYTES", 256),
     ):
         function(*arguments)

@@ -88,7 +88,7 @@ class StepRecorder:
         if self._graphs:
             _patches.reductions(self._reduce)
         after_import("seqsync.torch._transport.gpu_links", _leave_out_probe_of_links)
-        after_import("seqsync.torch._split.calls.facts", self._fits.install)
+        after_import("seqsync.torch._split.calls.fitting_facts", self._fits.install)
         _patches.accelerate_optimizer.wrap(self._new_optimizer_of_accelerate)
         _patches.accelerate_loaders.wrap(self._outer_batches)
         _patches.sharded_norms.wrap(self._clip_of_fsdp1, self._step_of_deepspeed)

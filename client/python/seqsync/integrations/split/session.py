@@ -170,7 +170,7 @@ class SplitRun:
         if self._is_explained or self.is_off():
             return
         self._is_explained = True
-        adapters = sys.modules.get("seqsync.torch._models.batch_loop.adapter")
+        adapters = sys.modules.get("seqsync.torch._models.turn.adapter")
         if adapters and adapters.process.has_loop:
             return
         dist = _distributed()

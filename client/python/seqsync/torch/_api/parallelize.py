@@ -13,9 +13,9 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import private_names
 from seqsync.torch._models.adapter import Adapter, install_adapter, take_from_variable
+from seqsync.torch._models.explain.report import Report
 from seqsync.torch._models.memory_options import MemoryOptions
-from seqsync.torch._models.report import Report
-from seqsync.torch._models.separate.adapter import SeparateAdapter
+from seqsync.torch._modes.separate.adapter import SeparateAdapter
 from seqsync.torch._plan.workload import Speeds
 
 M = TypeVar("M")

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from torch import nn
 
 from seqsync.errors import Error
-from seqsync.torch._models import rows
+from seqsync.torch._models.layers import rows
 from seqsync.torch._sharded.interop import custom
 
 T = TypeVar("T", bound=Callable[..., Any])

@@ -1,1 +1,1 @@
-"""The explicit API, its autograd functions and gradient averaging."""
+"""Runs the steps of a job for every mode: their plans, their attention and their gradients."""

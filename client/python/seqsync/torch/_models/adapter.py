@@ -33,23 +33,16 @@ from seqsync.torch._core.consistency import replicas
 from seqsync.torch._core.consistency.handshakes import Intent
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._internals import compat, tree
-from seqsync.torch._models import (
-    agreement,
-    compiled_layers,
-    fast_paths,
-    frameworks,
-    model_state,
-    rows,
-    split_call,
-    unsplit_call,
-)
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs, by_name
-from seqsync.torch._models.comparison import Comparison, call_on_copies, step_of_call
+from seqsync.torch._models.call import agreement, frameworks, split_call, unsplit_call
+from seqsync.torch._models.call.unsplit_call import has_graph
 from seqsync.torch._models.family import Family, Hints
-from seqsync.torch._models.global_loss import with_global_loss
-from seqsync.torch._models.module_tree import LAYERS, is_trainable, submodules_to_wrap
-from seqsync.torch._models.unsplit_call import has_graph
+from seqsync.torch._models.layers import compiled_layers, fast_paths, rows
+from seqsync.torch._models.layers.module_tree import LAYERS, is_trainable, submodules_to_wrap
+from seqsync.torch._models.verification import model_state
+from seqsync.torch._models.verification.comparison import Comparison, call_on_copies, step_of_call
+from seqsync.torch._models.verification.global_loss import with_global_loss
 from seqsync.torch._models.wrap import (
     Args,
     Kwargs,

@@ -21,9 +21,9 @@ from seqsync.errors import warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.module_tree import is_trainable, listed_modules
-from seqsync.torch._models.record import StepRecord
-from seqsync.torch._models.report import Report, describe_link
+from seqsync.torch._models.explain.record import StepRecord
+from seqsync.torch._models.explain.report import Report, describe_link
+from seqsync.torch._models.layers.module_tree import is_trainable, listed_modules
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.lone_reads.reads import Reads

@@ -29,8 +29,8 @@ from torch import nn
 from seqsync import _patches
 from seqsync._patching import patched
 from seqsync.torch._internals import compat, dynamo, tree
-from seqsync.torch._models import compiled_layers
-from seqsync.torch._models.counts import compiled_modules
+from seqsync.torch._models.explain.counts import compiled_modules
+from seqsync.torch._models.layers import compiled_layers
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.semantics import tracebacks

@@ -10,8 +10,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from seqsync.torch._api.parallelize import parallelize
 from seqsync.torch._models.adapter import Adapter
-from seqsync.torch._models.parallelize import parallelize
 from seqsync.torch._samples.sample import Draw, Sample
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.interop.custom import whole

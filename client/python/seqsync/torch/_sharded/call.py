@@ -91,7 +91,7 @@ class _Running(threading.local):
     script_hook: ScriptHook | None = None
     is_agreed = False  # all ranks are known to run the present operator
     turn: RunningTurn | None = None
-    in_marked_module = False  # which may exchange its tokens; see _models/rows.py
+    in_marked_module = False  # which may exchange its tokens; see _models/layers/rows.py
 
 
 running = _Running()

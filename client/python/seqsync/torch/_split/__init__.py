@@ -13,7 +13,7 @@ Each of these layers imports only those above it. Start reading at calls/entry.p
     outputs/    gives the owner the results of its turn
     state/      gives a turn the attributes, variables and weights of its owner
     backward/   joins the turns to DDP, FSDP and ZeRO
-    short/      learns from turns how much memory a whole call would need
+    prediction/ learns from turns how much memory a whole call would need
     reporting/  tells the daemon of the script's progress, for `seqctl`
     model/      keeps what lasts from one call of a model to the next
     memory/     says what holds the memory, for an out-of-memory error and for `explain`

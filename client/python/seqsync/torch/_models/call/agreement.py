@@ -33,11 +33,11 @@ from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.structure import Leaf, map_tensors, tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._internals.tree import device_of
-from seqsync.torch._models import hooks, mismatches, outputs
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.call import hooks, mismatches, outputs
+from seqsync.torch._models.call.mismatches import Modes
 from seqsync.torch._models.family import Family, Hints
-from seqsync.torch._models.mismatches import Modes
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.interop import block, new_memory
 from seqsync.torch._sharded.lone_reads.reads import share

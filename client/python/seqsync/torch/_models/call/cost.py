@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync.torch._core.averaging.owners import shaped_weights
-from seqsync.torch._models.counts import Counts, can_count, counting
+from seqsync.torch._models.explain.counts import Counts, can_count, counting
 from seqsync.torch._sharded.call import SplitCall
 
 _CALLS_KEPT = 128

@@ -18,7 +18,7 @@ from seqsync.errors import Error, may_be_from_unequal_calls
 from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import tree
-from seqsync.torch._models import frameworks
+from seqsync.torch._models.call import frameworks
 from seqsync.torch._sharded.interop import block
 from seqsync.torch._transport.group import Group
 

@@ -12,13 +12,13 @@ from torch import Tensor, nn
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat, tree
-from seqsync.torch._models import agreement, hooks, outputs
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import as_arguments
+from seqsync.torch._models.call import agreement, hooks, outputs
+from seqsync.torch._models.call.unsplit_call import has_graph, has_long_input
+from seqsync.torch._models.explain.record import RecordedCall
+from seqsync.torch._models.explain.report import how_to_explain, largest_gather
 from seqsync.torch._models.family import Family
-from seqsync.torch._models.record import RecordedCall
-from seqsync.torch._models.report import how_to_explain, largest_gather
-from seqsync.torch._models.unsplit_call import has_graph, has_long_input
 from seqsync.torch._models.wrap import Wrapping
 from seqsync.torch._sharded.call import SplitCall, trusted
 from seqsync.torch._sharded.compiled import capture

@@ -21,8 +21,8 @@ from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.counts import Counts
-from seqsync.torch._models.module_tree import has_stack, is_trainable
+from seqsync.torch._models.explain.counts import Counts
+from seqsync.torch._models.layers.module_tree import has_stack, is_trainable
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed
 from seqsync.torch._sharded.interop import block

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from seqsync.torch._internals import compat
-from seqsync.torch._models.module_tree import is_trainable
+from seqsync.torch._models.layers.module_tree import is_trainable
 
 
 @dataclasses.dataclass

@@ -21,9 +21,8 @@ from seqsync.errors import warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.gpu.idle_gpu import IdleProbes
 from seqsync.torch._internals import compat, tree
-from seqsync.torch._models.counts import Counts, counting
-from seqsync.torch._models.module_tree import LAYERS
-from seqsync.torch._models.report import (
+from seqsync.torch._models.explain.counts import Counts, counting
+from seqsync.torch._models.explain.report import (
     NOTABLE_BYTES,
     AttentionKernel,
     Batches,
@@ -36,6 +35,7 @@ from seqsync.torch._models.report import (
     format_size,
     how_to_explain,
 )
+from seqsync.torch._models.layers.module_tree import LAYERS
 from seqsync.torch._sharded.call import MIN_TOKENS, OUTPUT, SplitCall, running
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
 from seqsync.torch._sharded.reporting.activations import Measurement

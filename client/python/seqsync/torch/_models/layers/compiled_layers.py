@@ -22,8 +22,8 @@ from torch import Tensor, nn
 
 from seqsync.errors import has_warned, warn
 from seqsync.torch._internals import dynamo, private_names
-from seqsync.torch._models.module_tree import is_stack
-from seqsync.torch._models.report import how_to_explain
+from seqsync.torch._models.explain.report import how_to_explain
+from seqsync.torch._models.layers.module_tree import is_stack
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.operators import tensors_in

@@ -27,7 +27,9 @@ from torch.nn import functional as F
 from seqsync import _patches
 from seqsync.errors import warn
 from seqsync.torch._internals import compat, dynamo
-from seqsync.torch._models import compiled_layers, hooks, wrap
+from seqsync.torch._models import wrap
+from seqsync.torch._models.call import hooks
+from seqsync.torch._models.layers import compiled_layers
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running

@@ -24,7 +24,7 @@ from transformers import GenerationMixin, PreTrainedModel
 from seqsync import _packages
 from seqsync.torch._core.containers import closure_values
 from seqsync.torch._internals import compat, tree
-from seqsync.torch._models.hooks import is_of_script
+from seqsync.torch._models.call.hooks import is_of_script
 from seqsync.torch._models.transformers import sources
 from seqsync.torch._sharded.call import SplitCall
 

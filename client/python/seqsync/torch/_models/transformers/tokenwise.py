@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from seqsync.torch._core.averaging.owners import shaped_weights
 from seqsync.torch._internals import compat, fsdp1
-from seqsync.torch._models.rows import count_flops
+from seqsync.torch._models.layers.rows import count_flops
 from seqsync.torch._models.transformers import handles, script_code, sources
 from seqsync.torch._models.wrap import (
     Args,

@@ -23,14 +23,14 @@ from seqsync.torch._internals import compat, tree
 from seqsync.torch._internals.private_names import TURNS
 from seqsync.torch._models.adapter import Adapter, install_adapter, take_from_variable
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.batch_loop import error_notes, wrappers
-from seqsync.torch._models.batch_loop.error_notes import FailedTurn
-from seqsync.torch._models.comparison import Comparison
-from seqsync.torch._models.hooks import count_hooks
+from seqsync.torch._models.call.hooks import count_hooks
+from seqsync.torch._models.explain.report import Report
+from seqsync.torch._models.layers.module_tree import has_stack
 from seqsync.torch._models.memory_options import MemoryOptions
-from seqsync.torch._models.module_tree import has_stack
-from seqsync.torch._models.report import Report
 from seqsync.torch._models.sending import own_device
+from seqsync.torch._models.turn import error_notes, wrappers
+from seqsync.torch._models.turn.error_notes import FailedTurn
+from seqsync.torch._models.verification.comparison import Comparison
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running

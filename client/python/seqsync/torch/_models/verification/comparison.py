@@ -27,8 +27,8 @@ from seqsync.torch._core.averaging import owners
 from seqsync.torch._core.consistency import replicas
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.structure import map_tensors, tensors_of
-from seqsync.torch._models import model_state
 from seqsync.torch._models.sending.snapshot import descriptions_of
+from seqsync.torch._models.verification import model_state
 from seqsync.torch._models.wrap import Args, Kwargs
 from seqsync.torch._sharded.interop.custom import whole
 from seqsync.torch._transport.group import Group

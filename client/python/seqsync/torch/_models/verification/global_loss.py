@@ -10,8 +10,8 @@ from torch import nn
 
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.structure import map_tensors, tensors_of
-from seqsync.torch._models import frameworks
 from seqsync.torch._models.arguments import as_arguments, by_name
+from seqsync.torch._models.call import frameworks
 from seqsync.torch._models.family import Family
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 

@@ -14,7 +14,7 @@ from seqsync._patching import patched
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._internals import compat
-from seqsync.torch._models import host_copies, leaves
+from seqsync.torch._models.verification import host_copies, leaves
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, wrapped
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.parts import as_words, parts_of

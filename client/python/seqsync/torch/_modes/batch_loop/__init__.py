@@ -8,13 +8,7 @@ another, each split over the group, and accumulate the gradients:
 
 Each of these is a *turn*, and the rank that has loaded the batch is its *owner*.
 
-SEQSYNC_SPLIT, in `seqsync/torch/_split`, shares these files:
-
-    adapter.py      splits a model's calls inside a turn, and leaves them alone outside
-    wrappers.py     knows DDP and DeepSpeed, and has them accumulate until the last turn
-    collectives.py  notices the script's collectives
-
-The other files serve `seqsync.torch.turns`, whose turns repeat the body of a loop:
+This folder implements `seqsync.torch.turns`, whose turns repeat the body of a loop:
 
     loop.py         that function
     rotation.py     the turns for one batch of each rank

@@ -12,9 +12,9 @@ from torch import Tensor, nn
 from seqsync import _patches
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._internals import compat
-from seqsync.torch._models.batch_loop import checks
-from seqsync.torch._models.batch_loop.adapter import process
-from seqsync.torch._models.batch_loop.rotation import Rotation
+from seqsync.torch._models.turn.adapter import process
+from seqsync.torch._modes.batch_loop import checks
+from seqsync.torch._modes.batch_loop.rotation import Rotation
 from seqsync.torch._plan.workload import Speeds
 
 B = TypeVar("B")

@@ -27,11 +27,12 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
-from seqsync.torch._models.batch_loop import checks, collectives, wrappers
-from seqsync.torch._models.batch_loop.adapter import adapters_for, naming_owner, process
-from seqsync.torch._models.batch_loop.buffers import Buffers
-from seqsync.torch._models.batch_loop.timing import RepeatedWork
 from seqsync.torch._models.sending.packing import broadcast, pack
+from seqsync.torch._models.turn import collectives, wrappers
+from seqsync.torch._models.turn.adapter import adapters_for, naming_owner, process
+from seqsync.torch._modes.batch_loop import checks
+from seqsync.torch._modes.batch_loop.buffers import Buffers
+from seqsync.torch._modes.batch_loop.timing import RepeatedWork
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.tensor import is_split
 

@@ -32,16 +32,16 @@ from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core.averaging import ddp_order
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
-from seqsync.torch._models import cost, unsplit_call
 from seqsync.torch._models.adapter import Adapter, family_of
 from seqsync.torch._models.arguments import by_name
-from seqsync.torch._models.comparison import Comparison, NothingSplitError
-from seqsync.torch._models.record import StepRecord
+from seqsync.torch._models.call import cost, unsplit_call
+from seqsync.torch._models.explain.record import StepRecord
 from seqsync.torch._models.sending.packing import Packed, pack
-from seqsync.torch._models.separate import obstacles, plan, shared_call
-from seqsync.torch._models.separate.graph import Chain
-from seqsync.torch._models.separate.subgroups import Subgroups
+from seqsync.torch._models.verification.comparison import Comparison, NothingSplitError
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
+from seqsync.torch._modes.separate import obstacles, plan, shared_call
+from seqsync.torch._modes.separate.graph import Chain
+from seqsync.torch._modes.separate.subgroups import Subgroups
 
 
 class _RankCall(NamedTuple):

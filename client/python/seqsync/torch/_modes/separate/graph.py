@@ -21,7 +21,7 @@ from torch.autograd.graph import Node
 
 from seqsync._graphs import walk
 from seqsync.torch._internals import compat
-from seqsync.torch._models import leaves
+from seqsync.torch._models.verification import leaves
 from seqsync.torch._transport.group import register_hook
 
 Grads = Sequence[Tensor | None]

@@ -17,13 +17,13 @@ from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core.averaging import owners
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
-from seqsync.torch._models import hooks
+from seqsync.torch._models.call import hooks
 from seqsync.torch._models.sending.contents import GENERATORS
 from seqsync.torch._models.sending.objects import holders_of
 from seqsync.torch._models.sending.packing import ValueWatch, pack
-from seqsync.torch._models.separate import graph
-from seqsync.torch._models.separate.unsent import UnsentWatch, Write
 from seqsync.torch._models.wrap import Arguments
+from seqsync.torch._modes.separate import graph
+from seqsync.torch._modes.separate.unsent import UnsentWatch, Write
 
 _COLLECTIVES = "it calls collectives of torch.distributed"
 _REENTRANT = "DDP allows a reentrant checkpoint only one call; pass use_reentrant=False"

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 import torch
 
-from seqsync.torch._models.cost import Cost
+from seqsync.torch._models.call.cost import Cost
 from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.job import Job

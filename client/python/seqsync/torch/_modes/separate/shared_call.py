@@ -25,19 +25,19 @@ from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
-from seqsync.torch._models import cost, split_call
 from seqsync.torch._models.adapter import family_of
 from seqsync.torch._models.adapter_state import AdapterState
-from seqsync.torch._models.agreement import CommonBatch
 from seqsync.torch._models.arguments import by_name
+from seqsync.torch._models.call import cost, split_call
+from seqsync.torch._models.call.agreement import CommonBatch
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.sending import own_logits
 from seqsync.torch._models.sending.packing import Packed, ValueWatch, broadcast, pack
-from seqsync.torch._models.separate import graph, obstacles
-from seqsync.torch._models.separate.graph import Chain, Grads
-from seqsync.torch._models.separate.state import LentState
-from seqsync.torch._models.separate.subgroups import Subgroup, Subgroups
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
+from seqsync.torch._modes.separate import graph, obstacles
+from seqsync.torch._modes.separate.graph import Chain, Grads
+from seqsync.torch._modes.separate.state import LentState
+from seqsync.torch._modes.separate.subgroups import Subgroup, Subgroups
 from seqsync.torch._sharded.call import OUTPUT, running
 from seqsync.torch._sharded.logits.formula import Formula
 from seqsync.torch._sharded.tensor import full_tensor

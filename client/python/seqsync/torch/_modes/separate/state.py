@@ -27,7 +27,7 @@ from seqsync.torch._models.sending.objects import attribute_names, holders_of
 from seqsync.torch._models.sending.packing import ValueWatch, broadcast, pack
 from seqsync.torch._models.sending.snapshot import StateSnapshot, View
 from seqsync.torch._models.sending.values import is_data, is_mutable
-from seqsync.torch._models.separate.unsent import UnsentWatch
+from seqsync.torch._modes.separate.unsent import UnsentWatch
 from seqsync.torch._transport.group import Group
 
 Place = tuple[str, str]  # the path of a table of attributes or buffers, and a name in it

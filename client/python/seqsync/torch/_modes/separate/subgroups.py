@@ -7,7 +7,7 @@ import copy
 
 from seqsync.errors import warn
 from seqsync.torch._core.context import Context
-from seqsync.torch._models.separate.plan import subgroups_of
+from seqsync.torch._modes.separate.plan import subgroups_of
 from seqsync.torch._sharded.lone_reads.reads import Reads
 
 # A daemon admits 400 jobs of one user, and with the device transport a subgroup has two.

@@ -24,8 +24,8 @@ from seqsync import _patches
 from seqsync._patching import TemporaryPatch, calling_first, patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat, tree
-from seqsync.torch._models.batch_loop import wrappers
-from seqsync.torch._models.module_tree import is_trainable
+from seqsync.torch._models.layers.module_tree import is_trainable
+from seqsync.torch._models.turn import wrappers
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import ddp_group, zero_partition
 from seqsync.torch._split.backward.buckets import IdleBuckets

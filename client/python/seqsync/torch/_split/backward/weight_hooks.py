@@ -22,7 +22,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync import _packages
 from seqsync.torch._internals import compat, tree
-from seqsync.torch._models.hooks import is_of_script
+from seqsync.torch._models.call.hooks import is_of_script
 from seqsync.torch._split.backward import parking
 from seqsync.torch._split.backward.parking import ParkedGradients
 

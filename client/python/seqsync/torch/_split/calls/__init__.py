@@ -2,16 +2,16 @@
 
 A call passes through these files in order:
 
-    finding.py      finds a model that is in no wrapper
-    watching.py     wraps a model once, so that its calls reach the next file
-    entry.py        tells an outermost call from those inside it
-    routes.py       runs it in turns, whole, or as the script's code
-    rule.py         finds what says whether it waits for the other ranks, or is offered to them
-    parts.py        lists the modules inside it that may take turns instead
-    facts.py        predicts its memory, and finds how much is free
+    finding.py          finds a model that is in no wrapper
+    watching.py         wraps a model once, so that its calls reach the next file
+    entry.py            tells an outermost call from those inside it
+    routes.py           runs it in turns, whole, or as the script's code
+    joining_facts.py    finds out whether it waits for the other ranks, or is offered to them
+    parts.py            lists the modules inside it that may take turns instead
+    fitting_facts.py    predicts its memory, and finds how much is free
     large_arguments.py  estimates whether a turn would copy more than it saves
-    beginning.py    has the ranks agree on the call, and on the order of its turns
-    skipping.py     finds the later calls of a trainer's step for which they need not meet
+    beginning.py        has the ranks agree on the call, and on the order of its turns
+    skipping.py         finds the later calls of a trainer's step for which they need not meet
 
 autoencoders.py takes the place of entry.py for `encode` and `decode` of a video VAE.
 script_backward.py then finds out what the script's backward pass wants of each call.

@@ -20,18 +20,19 @@ from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models import adapter, wrap
 from seqsync.torch._models.arguments import Inputs, as_arguments
-from seqsync.torch._models.hooks import count_hooks
-from seqsync.torch._models.module_tree import is_trainable
-from seqsync.torch._models.record import RecordedCall
+from seqsync.torch._models.call.hooks import count_hooks
+from seqsync.torch._models.call.unsplit_call import has_graph
+from seqsync.torch._models.explain.record import RecordedCall
+from seqsync.torch._models.layers.module_tree import is_trainable
 from seqsync.torch._models.sending.packing import pack
-from seqsync.torch._models.unsplit_call import has_graph
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded.call import is_bypassed, running
 from seqsync.torch._sharded.tensor import from_local, to_local
-from seqsync.torch._split.calls import rule
+from seqsync.torch._split.calls import joining_facts
+from seqsync.torch._split.calls.joining_facts import thread
 from seqsync.torch._split.calls.routes import route
 from seqsync.torch._split.model.watched import MARK, WatchedModel
-from seqsync.torch._split.short.clips import Clip, MeasuredClips
+from seqsync.torch._split.prediction.clips import Clip, MeasuredClips
 
 PARTS = "encoder", "decoder"  # the modules that `encode` and `decode` run
 _MOST_COMPRESSION = 32  # of the height and the width, for a VAE that does not name its own
@@ -79,7 +80,7 @@ def offer(vae: nn.Module, part: nn.Module, method: Method, args: Args, kwargs: K
         with _patches.meshgrid.wrapped(_sharded_grids):
             result = run(**inputs)
         if any(x.requires_grad for x in pack(result, "its result").tensors):
-            raise UnsupportedError(rule.TRAINS_BESIDE_VAE)
+            raise UnsupportedError(joining_facts.TRAINS_BESIDE_VAE)
         return result
 
     def run_turn(**inputs: Any) -> object:
@@ -106,8 +107,10 @@ def offer(vae: nn.Module, part: nn.Module, method: Method, args: Args, kwargs: K
     if nbytes / model.run.size() + copied > nbytes:  # With small tiles, a turn needs more.
         nbytes = 0
     device = tree.device_of(vae, ())
-    call = rule.VaeCall(part, nbytes, bool(clip.pixel_bytes), device, torch.is_grad_enabled())
-    with torch.no_grad(), patched(rule.thread, "vae_call", call):
+    call = joining_facts.VaeCall(
+        part, nbytes, bool(clip.pixel_bytes), device, torch.is_grad_enabled()
+    )
+    with torch.no_grad(), patched(thread, "vae_call", call):
         return wrap.run(enter, module, run, **inputs)
 
 

@@ -14,14 +14,14 @@ from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.averaging import experts
 from seqsync.torch._models.arguments import Inputs, as_arguments, by_name
-from seqsync.torch._models.module_tree import has_stack
+from seqsync.torch._models.call.unsplit_call import has_long_input
+from seqsync.torch._models.layers.module_tree import has_stack
 from seqsync.torch._models.sending.packing import Packed
-from seqsync.torch._models.unsplit_call import has_long_input
 from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split.backward import weight_hooks
-from seqsync.torch._split.calls import facts, large_arguments, rule, skipping
-from seqsync.torch._split.calls.rule import TrainerStep
+from seqsync.torch._split.calls import fitting_facts, joining_facts, large_arguments, skipping
+from seqsync.torch._split.calls.joining_facts import TrainerStep, thread
 from seqsync.torch._split.decision import agreement
 from seqsync.torch._split.decision.agreement import Summary
 from seqsync.torch._split.decision.fitting import Fit
@@ -31,10 +31,10 @@ from seqsync.torch._split.model.failures import Retry
 from seqsync.torch._split.model.meetings import Meeting
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.phases import CallState, Phase
+from seqsync.torch._split.prediction.ahead import ExpectedCall
+from seqsync.torch._split.prediction.planner import TurnPlan
+from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.reporting.training import training
-from seqsync.torch._split.short.ahead import ExpectedCall
-from seqsync.torch._split.short.planner import TurnPlan
-from seqsync.torch._split.short.tokens import Shape
 from seqsync.torch._split.state import frozen
 from seqsync.torch._split.state.reach import shown
 from seqsync.torch._split.turns import request
@@ -95,7 +95,7 @@ def _is_trainers_call(
 
 def _have_all_come(model: WatchedModel) -> bool:
     model.begin_call()
-    if model.meetings.others_await_average() and not facts.position_of_call(model):
+    if model.meetings.others_await_average() and not fitting_facts.position_of_call(model):
         return False
     with training.waiting():
         return model.meetings.have_all_come()
@@ -131,7 +131,7 @@ def _packed_arguments(model: WatchedModel, module: nn.Module, inputs: Inputs) ->
 def _size_of_call(model: WatchedModel, module: nn.Module, inputs: Inputs, arguments: Packed) -> int:
     """Returns the bytes of the arguments, or 0 if no turn is worthwhile, as for a small head."""
     if not has_stack(module) and (
-        not has_long_input(inputs) or facts.is_tiny(model, module, inputs)
+        not has_long_input(inputs) or fitting_facts.is_tiny(model, module, inputs)
     ):
         return 0
     return len(arguments.data) + sum(x.nbytes for x in arguments.tensors)
@@ -159,7 +159,7 @@ def _agree(
     own = _assess(state, model, module, inputs, shape, step)
     state.fit_reason, state.memory = own.fit.reason, own.memory
     size = _size_of_call(model, module, inputs, arguments)
-    cost = facts.cost_for_balance(model, module, own, shape, size)
+    cost = fitting_facts.cost_for_balance(model, module, own, shape, size)
     summary = _summary(state, model, module, arguments, own.fit)
     summary = summary._replace(size=size, peaks=own.peaks, cost=cost)
     later: list[ExpectedCall] = []
@@ -213,11 +213,11 @@ def _assess(
     inputs: Inputs,
     shape: Shape,
     step: TrainerStep | None,
-) -> facts.Assessment:
+) -> fitting_facts.Assessment:
     if state.was_too_large or (step and step.generates):
-        return facts.Assessment(Fit(Reason.REQUIRED))
+        return fitting_facts.Assessment(Fit(Reason.REQUIRED))
     model.short_calls.input_sizes = shape.sizes
-    return facts.assess(model, module, inputs, shape, bool(step))
+    return fitting_facts.assess(model, module, inputs, shape, bool(step))
 
 
 def _exchange(model: WatchedModel, module: nn.Module, own: Summary) -> list[Summary] | Whole:
@@ -283,10 +283,10 @@ def _options(
 ) -> request.CallOptions:
     """Returns the options for turns on a group of `size` ranks."""
     learning = None
-    if not (rule.thread.vae_call or (step and step.generates)):
+    if not (thread.vae_call or (step and step.generates)):
         limits = model.short_calls.limits(module, torch.is_grad_enabled())
-        kind = facts.kind_of_call(model, module)
-        learning = request.Learning(limits, kind, facts.position_of_call(model))
+        kind = fitting_facts.kind_of_call(model, module)
+        learning = request.Learning(limits, kind, fitting_facts.position_of_call(model))
     trains_copies = torch.is_grad_enabled() and not model.gathers
     return request.CallOptions(
         offer=state.offer,
@@ -328,9 +328,9 @@ def _needs_of_backward(
 
 def _check_weights(model: WatchedModel, saved: request.Request) -> None:
     """Raises unless turns can use the weights of the call."""
-    vae_call = rule.thread.vae_call
+    vae_call = thread.vae_call
     if vae_call and vae_call.is_grad_enabled and (saved.differentiable or saved.weights.trainable):
-        raise UnsupportedError(rule.TRAINS_BESIDE_VAE)
+        raise UnsupportedError(joining_facts.TRAINS_BESIDE_VAE)
     if model.is_found:
         used = set(map(id, saved.weights.all))
         trained = set(map(id, saved.weights.trainable)) if saved.has_gradients else set()

@@ -16,21 +16,22 @@ from torch import nn
 from seqsync._patching import patched
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models import adapter, wrap
-from seqsync.torch._models.batch_loop import wrappers
-from seqsync.torch._models.batch_loop.adapter import process
+from seqsync.torch._models.turn import wrappers
+from seqsync.torch._models.turn.adapter import process
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import reducers
-from seqsync.torch._split.calls import rule
+from seqsync.torch._split.calls import joining_facts
+from seqsync.torch._split.calls.joining_facts import thread
 from seqsync.torch._split.calls.routes import route
 from seqsync.torch._split.decision.reasons import Reason, Why
 from seqsync.torch._split.model.watched import MARK, WatchedModel
 from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import Phase
+from seqsync.torch._split.prediction.ahead import Ahead
 from seqsync.torch._split.reporting.training import training
-from seqsync.torch._split.short.ahead import Ahead
 from seqsync.torch._split.waiting import holding
 
 
@@ -43,7 +44,7 @@ def calling_together(
         main: The trained model, if the step has one.
         reads_only_loss: Whether the step is known to ignore the outputs at padded positions.
     """
-    if main is None and rule.thread.step:
+    if main is None and thread.step:
         return contextlib.nullcontext()
     model = None if main is None else vars(wrappers.unwrap(main)).get(MARK)
     if main is not None and not (model and model.is_on() and not tree.is_lazy(main)):
@@ -52,7 +53,7 @@ def calling_together(
         with phases.new_call(model, Phase.AGREEING):
             tree.share()
             model.begin_call()
-    return patched(rule.thread, "step", rule.TrainerStep(model, reads_only_loss))
+    return patched(thread, "step", joining_facts.TrainerStep(model, reads_only_loss))
 
 
 def ahead_of(main: nn.Module) -> Ahead:
@@ -76,8 +77,8 @@ def generate_in_turns(
 
     if _is_decided(module):
         return whole(*args, **kwargs)
-    step = rule.thread.step and rule.thread.step._replace(generates=True)
-    with torch.no_grad(), patched(rule.thread, "step", step):
+    step = thread.step and thread.step._replace(generates=True)
+    with torch.no_grad(), patched(thread, "step", step):
         return wrap.run(enter, module, whole, *args, **kwargs)
 
 
@@ -111,7 +112,7 @@ def enter_replicated(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         result = yield state.forward_pre_hook(module, args, kwargs)
         return state.forward_post_hook(module, args, result)
 
-    is_outermost = model.module is module and not rule.is_inside_call()
+    is_outermost = model.module is module and not joining_facts.is_inside_call()
     return (yield from _run_ddp(model if is_outermost else None, call()))
 
 
@@ -119,7 +120,9 @@ def _run_ddp(model: WatchedModel | None, call: Wrapping) -> Wrapping:
     """Runs a `call` of DDP. If that may take turns, DDP's reducer is armed only later."""
     if model is None or process.loop_turn or not torch.is_grad_enabled():
         return (yield from call)
-    if compat.in_backward() and (rule.is_inside_call() or not rule.may_split_recomputation(model)):
+    if compat.in_backward() and (
+        joining_facts.is_inside_call() or not joining_facts.may_split_recomputation(model)
+    ):
         return (yield from call)
     reducer = model.reducer
     if not (isinstance(reducer, reducers.DdpReducer) and model.is_on()) or reducer.why_never():
@@ -169,7 +172,7 @@ def _enter_in_graph(module: nn.Module, method: Method, args: Args, kwargs: Kwarg
     if running.call is not None:
         return method(*args, **kwargs)
     model = getattr(module, MARK, None)
-    if rule.thread.step is not None:
+    if thread.step is not None:
         return NotImplemented
     if model is not None and not model.is_found:
         if torch.is_grad_enabled() or (model.adapter is not None and model.module is module):
@@ -179,7 +182,7 @@ def _enter_in_graph(module: nn.Module, method: Method, args: Args, kwargs: Kwarg
 
 def _is_decided(module: nn.Module) -> bool:
     """Returns whether the call is a part of another, or is none of the variable's business."""
-    return vars(module).get(MARK) is None or rule.is_inside_call() or compat.in_backward()
+    return vars(module).get(MARK) is None or joining_facts.is_inside_call() or compat.in_backward()
 
 
 def _is_split_recomputation(module: nn.Module) -> bool:
@@ -188,12 +191,12 @@ def _is_split_recomputation(module: nn.Module) -> bool:
     It may be the model's only training call, so the script gets a warning if it cannot.
     """
     model: WatchedModel | None = vars(module).get(MARK)
-    if model is None or model.module is not module or rule.is_inside_call():
+    if model is None or model.module is not module or joining_facts.is_inside_call():
         return False
     if not (torch.is_grad_enabled() and model.is_on()):
         return False
     is_wrapped = phases.of_thread(Phase.IN_DDP) or not model.reducer.must_be_called
-    if is_wrapped and rule.may_split_recomputation(model):
+    if is_wrapped and joining_facts.may_split_recomputation(model):
         model.is_recomputed = True
         return True
     model.warn_of_whole(

@@ -19,12 +19,12 @@ from seqsync.torch._core.consistency import replicas
 from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter import Adapter
 from seqsync.torch._models.arguments import by_name
-from seqsync.torch._models.batch_loop import wrappers
-from seqsync.torch._models.batch_loop.adapter import process
-from seqsync.torch._models.module_tree import has_stack, is_stack
+from seqsync.torch._models.layers.module_tree import has_stack, is_stack
+from seqsync.torch._models.turn import wrappers
+from seqsync.torch._models.turn.adapter import process
 from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import autoencoders, parts, rule, watching
+from seqsync.torch._split.calls import autoencoders, joining_facts, parts, watching
 from seqsync.torch._split.memory import holders, note
 from seqsync.torch._split.model.watched import MARK
 from seqsync.torch._split.model.wrapped import VariableState
@@ -89,10 +89,15 @@ def _checked_call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
 
 @compat.outside_graphs
 def _is_candidate(module: nn.Module) -> bool:
-    if not _runs or vars(module).get(MARK) or rule.is_inside_call() or phases.is_in_backward():
+    if (
+        not _runs
+        or vars(module).get(MARK)
+        or joining_facts.is_inside_call()
+        or phases.is_in_backward()
+    ):
         return False
     (run,) = _runs
-    if rule.is_traced() or not rule.can_offer(run):
+    if joining_facts.is_traced() or not joining_facts.can_offer(run):
         return False
     run.find_models()  # it may be a new copy
     return module in _candidates
@@ -100,7 +105,7 @@ def _is_candidate(module: nn.Module) -> bool:
 
 @compat.outside_graphs
 def _watch_if_long(module: nn.Module, args: Args, kwargs: Kwargs) -> bool:
-    if rule.why_not_long(None, module, by_name(module.forward, args, kwargs)):
+    if joining_facts.why_not_long(None, module, by_name(module.forward, args, kwargs)):
         return False
     if not watching.is_new(module) or _is_split_by_script(module):
         return False
@@ -127,9 +132,13 @@ def _checked_vae_method(
 @compat.outside_graphs
 def _watch_vae(vae: nn.Module, args: Args, kwargs: Kwargs) -> bool:
     """Returns whether a call of `encode` or `decode` is to be offered."""
-    if rule.is_inside_call() or phases.is_in_backward() or not rule.can_offer(_runs[0]):
+    if (
+        joining_facts.is_inside_call()
+        or phases.is_in_backward()
+        or not joining_facts.can_offer(_runs[0])
+    ):
         return False
-    if rule.is_traced() or not autoencoders.may_take_turns(vae, args, kwargs):
+    if joining_facts.is_traced() or not autoencoders.may_take_turns(vae, args, kwargs):
         return False
     if _is_candidate(vae) and watching.is_new(vae) and not _is_split_by_script(vae):
         watching.watch_found(vae, _runs[0])

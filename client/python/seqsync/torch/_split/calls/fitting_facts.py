@@ -11,9 +11,10 @@ from torch import nn
 from seqsync.torch._core import streams
 from seqsync.torch._internals import tree
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.cost import Cost
+from seqsync.torch._models.call.cost import Cost
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import large_arguments, rule
+from seqsync.torch._split.calls import large_arguments
+from seqsync.torch._split.calls.joining_facts import thread
 from seqsync.torch._split.decision import fitting
 from seqsync.torch._split.decision.agreement import ALL_FREE, Peaks
 from seqsync.torch._split.decision.fitting import (
@@ -27,11 +28,11 @@ from seqsync.torch._split.decision.fitting import (
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
-from seqsync.torch._split.short import room
-from seqsync.torch._split.short.limits import Limits
-from seqsync.torch._split.short.measured import Nearest
-from seqsync.torch._split.short.planner import cost_of_turn
-from seqsync.torch._split.short.tokens import Shape, sizes_of
+from seqsync.torch._split.prediction import room
+from seqsync.torch._split.prediction.limits import Limits
+from seqsync.torch._split.prediction.measured import Nearest
+from seqsync.torch._split.prediction.planner import cost_of_turn
+from seqsync.torch._split.prediction.tokens import Shape, sizes_of
 
 _NEGLIGIBLE = 0.1  # of the activations that a rank holds in a turn of another model
 _TINY = 1 << 20  # products of a token and a weight
@@ -67,7 +68,7 @@ def assess(
 ) -> Assessment:
     """Predicts the tokens and the memory of a call, and decides where it fits."""
     run = model.run
-    if vae := rule.thread.vae_call:
+    if vae := thread.vae_call:
         space = _room_without_gradients(model, vae.device, is_needed=vae.is_image)
         fit = fitting.fit_of_vae(vae.nbytes, vae.is_image, run.is_auto, run.threshold(), space)
         return Assessment(fit, memory=(vae.nbytes, space.free, space.free))

@@ -15,9 +15,9 @@ from seqsync.torch._core import containers
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.batch_loop.adapter import process
-from seqsync.torch._models.module_tree import has_stack, is_trainable
-from seqsync.torch._models.unsplit_call import has_long_input
+from seqsync.torch._models.call.unsplit_call import has_long_input
+from seqsync.torch._models.layers.module_tree import has_stack, is_trainable
+from seqsync.torch._models.turn.adapter import process
 from seqsync.torch._sharded.call import running
 from seqsync.torch._split import phases
 from seqsync.torch._split.calls import parts
@@ -27,7 +27,7 @@ from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.model.wrapped import VariableState
 from seqsync.torch._split.phases import Phase
-from seqsync.torch._split.short.tokens import is_longer_than_prompt
+from seqsync.torch._split.prediction.tokens import is_longer_than_prompt
 from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.waiting import obstacles, offers
 

@@ -16,17 +16,17 @@ from seqsync._messages import format_size
 from seqsync.torch._core import containers
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.cost import TOKEN_ELEMENTS
+from seqsync.torch._models.call.cost import TOKEN_ELEMENTS
 from seqsync.torch._split.model.watched import WatchedModel
-from seqsync.torch._split.short import room
-from seqsync.torch._split.short.demand import (
+from seqsync.torch._split.prediction import room
+from seqsync.torch._split.prediction.demand import (
     FEATURE_BYTES,
     LOGIT_BYTES,
     SCORE_BYTES,
     Demand,
     layers_of,
 )
-from seqsync.torch._split.short.limits import attention_kernels, count_trained
+from seqsync.torch._split.prediction.limits import attention_kernels, count_trained
 
 _LEAST_BYTES = 32 << 20
 _CACHE_COPIES = 3  # for the turn, for a replay, and for the model's writes on their way back

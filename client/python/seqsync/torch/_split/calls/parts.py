@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.torch._internals import compat
-from seqsync.torch._models.module_tree import has_stack, is_stack, is_trainable
+from seqsync.torch._models.layers.module_tree import has_stack, is_stack, is_trainable
 
 _parents = WeakIdKeyDictionary()  # for each backbone, a weak reference to the module that holds it
 

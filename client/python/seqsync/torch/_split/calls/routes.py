@@ -32,14 +32,15 @@ from seqsync.torch._internals import compat
 from seqsync.torch._internals.tree import device_of
 from seqsync.torch._models import wrap
 from seqsync.torch._models.arguments import by_name
-from seqsync.torch._models.batch_loop import wrappers
-from seqsync.torch._models.module_tree import is_trainable
-from seqsync.torch._models.unsplit_call import has_long_input
+from seqsync.torch._models.call.unsplit_call import has_long_input
+from seqsync.torch._models.layers.module_tree import is_trainable
+from seqsync.torch._models.turn import wrappers
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split import phases
-from seqsync.torch._split.calls import facts, large_arguments, parts, rule
+from seqsync.torch._split.calls import fitting_facts, joining_facts, large_arguments, parts
 from seqsync.torch._split.calls.beginning import Whole, begin
+from seqsync.torch._split.calls.joining_facts import thread
 from seqsync.torch._split.decision import joining
 from seqsync.torch._split.decision.fitting import Fit
 from seqsync.torch._split.decision.reasons import CallRoute, Reason, Why
@@ -48,8 +49,8 @@ from seqsync.torch._split.model import failures
 from seqsync.torch._split.model.watched import MARK, WatchedModel
 from seqsync.torch._split.outputs import caches
 from seqsync.torch._split.phases import CallState, OfferTerms, Phase
-from seqsync.torch._split.short import head, tokens
-from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.prediction import head, tokens
+from seqsync.torch._split.prediction.planner import TurnPlan
 from seqsync.torch._split.state.large.lending import LargeCache
 from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.state.saved import SavedState
@@ -79,7 +80,7 @@ def _why_always_whole(model: WatchedModel) -> Reason | None:
     is_rank = offers.are_possible()
     if not (torch.is_grad_enabled() or is_rank):
         return Reason.NO_OTHER_RANKS
-    if rule.is_traced():
+    if joining_facts.is_traced():
         return Reason.TRACED
     if not model.is_on():
         return Reason.TURNED_OFF
@@ -103,7 +104,7 @@ def _log(state: CallState, module: nn.Module, route: CallRoute, why: Why) -> Non
 def _enter_layer(layer: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps the call of a layer, which takes turns only inside a call that cannot."""
     is_watched = vars(layer).get(MARK) and phases.of_thread(Phase.AS_SCRIPT)
-    if not is_watched or rule.is_inside_call() or compat.in_backward():
+    if not is_watched or joining_facts.is_inside_call() or compat.in_backward():
         return (yield args, kwargs)
     method = yield from wrap.wrapped_method()
     return (yield from route(layer, method, args, kwargs))
@@ -135,9 +136,9 @@ class _Route:
         self._inputs = by_name(self._module.forward, args, kwargs)
         self._has_gradients = torch.is_grad_enabled()
         self._is_layer = self._module in self._model.layers
-        self._step = rule.thread.step
+        self._step = thread.step
         self._trains_in_eval_mode = False  # as it seems, before the first backward pass
-        self._offered = rule.thread.vae_call.part if rule.thread.vae_call else self._module
+        self._offered = thread.vae_call.part if thread.vae_call else self._module
         self._name = type(self._module).__name__
         self._whole: note.Situation | None = None  # says why the call has no turn
 
@@ -151,7 +152,7 @@ class _Route:
     def _choose(self) -> Wrapping:
         model, module = self._model, self._module
         refusal = model.reducer.why_not_here() or model.reducer.why_never()
-        place = rule.place_of_call(module)
+        place = joining_facts.place_of_call(module)
         callee = joining.Callee(
             is_found=model.is_found,
             is_layer=self._is_layer,
@@ -160,7 +161,9 @@ class _Route:
         )
         training = joining.TrainingFacts() if self._has_gradients else None
         if training and not (callee.is_found or callee.is_layer):  # These facts take time.
-            training = rule.training_facts(model, module, self._is_of_wrapper, self._inputs)
+            training = joining_facts.training_facts(
+                model, module, self._is_of_wrapper, self._inputs
+            )
         reason = joining.route_of_call(place, callee, training)
         if reason in joining.DOUBTS and not self._step:
             return (yield from self._run_doubtful(place, callee, reason))
@@ -177,7 +180,7 @@ class _Route:
         """Offers a call that may not train. Later ones like it wait, if it turns out to."""
         model = self._model
         count = model.planned_calls
-        trained = rule.trained_anyway(model, self._module)
+        trained = joining_facts.trained_anyway(model, self._module)
         # A script may turn dropout off in this way. Without sharding, any offer gets its turns.
         if doubt is Reason.EVAL_MODE and model.communicates:
             has_experts = bool(experts.layers_of(model.module))  # whose collectives have no vote
@@ -211,7 +214,7 @@ class _Route:
     ) -> Wrapping:
         """Runs a call that other ranks may not make."""
         model = self._model
-        why_impossible = rule.why_no_offer(model.run)
+        why_impossible = joining_facts.why_no_offer(model.run)
         offer = joining.Offer(
             why_impossible=why_impossible,
             why_not_long=None if why_impossible or place.is_trainer_step else self._why_not_long(),
@@ -236,9 +239,9 @@ class _Route:
     def _why_not_long(self) -> Reason | None:
         inputs = self._inputs
         if not self._trains_in_eval_mode:
-            return rule.why_not_long(self._model, self._module, inputs)
+            return joining_facts.why_not_long(self._model, self._module, inputs)
         # large_arguments.py weighs the cache of a training call.
-        others = {name: x for name, x in inputs.items() if not rule.is_cache(name, x)}
+        others = {name: x for name, x in inputs.items() if not joining_facts.is_cache(name, x)}
         return None if has_long_input(others) else Reason.SHORT_SAMPLES
 
     def _offer(self) -> Wrapping:
@@ -279,7 +282,7 @@ class _Route:
 
     def _fit(self) -> Fit:
         shape = tokens.Shape.of(self._inputs, 0)
-        found = facts.assess(self._model, self._module, self._inputs, shape)
+        found = fitting_facts.assess(self._model, self._module, self._inputs, shape)
         self._state.memory = found.memory
         return found.fit
 
@@ -474,7 +477,7 @@ class _Route:
         self._state.move_to(Phase.WHOLE)
         if self._has_gradients:
             note.step.whole_call = self._whole
-        if self._has_gradients or not rule.can_offer(self._model.run):
+        if self._has_gradients or not joining_facts.can_offer(self._model.run):
             return (yield self._arguments)
         with head.deferring_if_large(self._module, self._inputs):
             return (yield self._arguments)
@@ -510,13 +513,13 @@ class _Route:
         # A turn inside a module that gathers its weights would have to gather them again.
         if inside is Inside.NOTHING or compat.is_fsdp(self._module):
             return False
-        if rule.thread.vae_call:  # whose layers run for each few frames, and share a cache
+        if thread.vae_call:  # whose layers run for each few frames, and share a cache
             return False
         if inside is Inside.BACKBONES:
             return True
         layers = []
         with_parts = inside is Inside.PARTS_OF_LAYERS
-        can_split = rule.can_offer(model.run) and model.reducer.splits_layers
+        can_split = joining_facts.can_offer(model.run) and model.reducer.splits_layers
         if can_split and (with_parts or not self._is_layer):
             layers = list(parts.layers(self._module, with_others=with_parts))
         if layers and not self._is_layer:
@@ -533,14 +536,14 @@ class _Route:
         model = self._model
         if self._state.phase is not Phase.AS_SCRIPT:  # which has had its line
             _log(self._state, self._module, CallRoute.WHOLE, why)
-        self._whole = note.whole_call(self._name, why, model, bool(rule.thread.vae_call))
+        self._whole = note.whole_call(self._name, why, model, bool(thread.vae_call))
         if why.reason.value.warns and ((self._has_gradients and not is_offered) or self._is_long()):
             # That reason holds for all parts of the model, which share one warning.
             name = "the model" if why.reason is Reason.NO_LONGER_AVERAGED else self._name
             model.warn_of_whole(f"a call of {name} runs unsplit, since {why}")
 
     def _is_long(self) -> bool:
-        if not rule.can_offer(self._model.run):
+        if not joining_facts.can_offer(self._model.run):
             return False
         if self._step or self._seems_to_train():
             return True

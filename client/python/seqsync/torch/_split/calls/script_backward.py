@@ -20,7 +20,7 @@ from torch.autograd.graph import Node
 from seqsync import _patches
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat, tree
-from seqsync.torch._models.batch_loop.adapter import process
+from seqsync.torch._models.turn.adapter import process
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import gradients, weight_hooks
 from seqsync.torch._split.backward.reducers import DdpReducer

@@ -1,6 +1,6 @@
 """Finds the later calls of a trainer's step that need no meeting, and plans such a call.
 
-See Note [Looking ahead] in short/ahead.py.
+See Note [Looking ahead] in prediction/ahead.py.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from torch import nn
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._split.calls import facts
+from seqsync.torch._split.calls import fitting_facts
 from seqsync.torch._split.decision.agreement import Summary
 from seqsync.torch._split.model.watched import WatchedModel
-from seqsync.torch._split.short.ahead import ExpectedCall
-from seqsync.torch._split.short.planner import TurnPlan
-from seqsync.torch._split.short.tokens import Shape
+from seqsync.torch._split.prediction.ahead import ExpectedCall
+from seqsync.torch._split.prediction.planner import TurnPlan
+from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.turns import request
 
 
@@ -57,10 +57,10 @@ def _fitting_calls(
         shape = _shape_of(model, later)
         if shape is None:
             return
-        found = facts.assess(model, module, later, shape, in_trainer=True)
+        found = fitting_facts.assess(model, module, later, shape, in_trainer=True)
         if not found.fit.is_whole:
             return
-        cost = facts.cost_for_balance(model, module, found, shape)
+        cost = fitting_facts.cost_for_balance(model, module, found, shape)
         yield ExpectedCall(shape, found.fit.defers_logits), cost.flops
 
 
@@ -73,7 +73,7 @@ def plan_without_meeting(model: WatchedModel, module: nn.Module, inputs: Inputs)
     shape = _shape_of(model, inputs) or expected
     if not shape.is_within(expected):
         ahead.is_trusted = False
-        fit = facts.assess(model, module, inputs, shape, in_trainer=True).fit
+        fit = fitting_facts.assess(model, module, inputs, shape, in_trainer=True).fit
         defers_logits = fit.defers_logits or not fit.is_whole
         if not fit.is_whole:
             model.say_once(

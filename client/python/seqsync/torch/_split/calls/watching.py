@@ -10,9 +10,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models import adapter, wrap
-from seqsync.torch._models.batch_loop import wrappers
-from seqsync.torch._models.batch_loop.adapter import can_be_called
-from seqsync.torch._models.module_tree import has_stack
+from seqsync.torch._models.layers.module_tree import has_stack
+from seqsync.torch._models.turn import wrappers
+from seqsync.torch._models.turn.adapter import can_be_called
 from seqsync.torch._split.backward import reducers
 from seqsync.torch._split.backward.fsdp1_reducer import Fsdp1Reducer
 from seqsync.torch._split.calls import (

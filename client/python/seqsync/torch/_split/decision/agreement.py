@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from seqsync.torch._models.cost import Cost
+from seqsync.torch._models.call.cost import Cost
 from seqsync.torch._split.decision.fitting import USABLE
 from seqsync.torch._split.decision.reasons import Reason
 
@@ -53,7 +53,7 @@ class Summary(NamedTuple):
     later_batches: int = 0  # of its optimizer step, if a trainer has loaded them
     may_run_alone: bool = False  # It fits or is short, so it needs no partner.
     is_hidden: bool = False  # The rest of the step evens it out, so it gains nothing from a turn.
-    later_calls: int = 0  # that need no meeting. See Note [Looking ahead] in short/ahead.py.
+    later_calls: int = 0  # that need no meeting. See Note [Looking ahead] in prediction/ahead.py.
     wait_ns: int = 0  # in the meetings of its last step. It serves only the log.
     peaks: Peaks = Peaks()
     cost: Cost = Cost()  # for turns for balance; it is 0 unless its `Fit` allows those

@@ -22,10 +22,10 @@ from seqsync import _patches
 from seqsync.torch._core.gpu import allocator
 from seqsync.torch._core.gpu.allocator import Shortage
 from seqsync.torch._core.out_of_memory import is_out_of_memory
-from seqsync.torch._models.batch_loop import error_notes
-from seqsync.torch._models.batch_loop.adapter import process
-from seqsync.torch._models.module_tree import LAYERS, is_trainable
-from seqsync.torch._models.report import format_size
+from seqsync.torch._models.explain.report import format_size
+from seqsync.torch._models.layers.module_tree import LAYERS, is_trainable
+from seqsync.torch._models.turn import error_notes
+from seqsync.torch._models.turn.adapter import process
 from seqsync.torch._sharded.call import OUTPUT
 from seqsync.torch._sharded.interop import checkpoints
 from seqsync.torch._sharded.reporting.observer import RULE_REMEDY

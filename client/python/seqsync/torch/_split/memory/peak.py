@@ -19,14 +19,14 @@ from seqsync._messages import format_size
 from seqsync._patching import patched
 from seqsync.torch._core.gpu.allocator import allocator_bytes
 from seqsync.torch._internals import tree
-from seqsync.torch._models.record import RecordedCall, StepRecord
+from seqsync.torch._models.explain.record import RecordedCall, StepRecord
 from seqsync.torch._sharded.reporting.footprint import Cause, Uncounted
 from seqsync.torch._split import phases
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.outputs.delivery import Deliveries
-from seqsync.torch._split.short.demand import WeightBytes
-from seqsync.torch._split.short.limits import Limits
-from seqsync.torch._split.short.tokens import Sizes
+from seqsync.torch._split.prediction.demand import WeightBytes
+from seqsync.torch._split.prediction.limits import Limits
+from seqsync.torch._split.prediction.tokens import Sizes
 
 _LEAST_BYTES = 128 << 20  # The workspaces of cuBLAS and of other kernels stay below it.
 _NAMED_SHARE = 1 / 32  # of the uncounted bytes. A mask of flags is built from far wider numbers.

@@ -31,7 +31,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.wrapped import WrappedModel
 from seqsync.torch._split.phases import CallState
-from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.prediction.planner import TurnPlan
 from seqsync.torch._split.waiting.lockstep import Lockstep, OtherRankFailedError
 from seqsync.torch._split.waiting.obstacles import (
     CannotUndoError,

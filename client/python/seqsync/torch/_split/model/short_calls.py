@@ -12,12 +12,12 @@ from torch import nn
 from seqsync.torch._sharded.reporting.footprint import Footprint
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.wrapped import WrappedModel
-from seqsync.torch._split.short.ahead import Ahead
-from seqsync.torch._split.short.awaiting import AwaitingCalls
-from seqsync.torch._split.short.limits import Limits
-from seqsync.torch._split.short.measured import Measured
-from seqsync.torch._split.short.planner import Planner
-from seqsync.torch._split.short.tokens import Sizes
+from seqsync.torch._split.prediction.ahead import Ahead
+from seqsync.torch._split.prediction.awaiting import AwaitingCalls
+from seqsync.torch._split.prediction.limits import Limits
+from seqsync.torch._split.prediction.measured import Measured
+from seqsync.torch._split.prediction.planner import Planner
+from seqsync.torch._split.prediction.tokens import Sizes
 
 
 class ShortCalls:

@@ -19,8 +19,8 @@ from seqsync.torch._core.gpu.allocator import LargestShard
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.adapter import Adapter
-from seqsync.torch._models.batch_loop.adapter import TurnAdapter, adapters_for
-from seqsync.torch._models.module_tree import is_trainable
+from seqsync.torch._models.layers.module_tree import is_trainable
+from seqsync.torch._models.turn.adapter import TurnAdapter, adapters_for
 from seqsync.torch._sharded.interop import native
 from seqsync.torch._split import phases
 from seqsync.torch._split.decision.reasons import Reason
@@ -31,9 +31,9 @@ from seqsync.torch._split.model.short_calls import ShortCalls
 from seqsync.torch._split.model.weights import TrainedWeights
 from seqsync.torch._split.model.wrapped import VariableState, WrappedModel
 from seqsync.torch._split.phases import Phase
+from seqsync.torch._split.prediction.planner import TurnPlan
 from seqsync.torch._split.reporting import sending
 from seqsync.torch._split.reporting.training import training
-from seqsync.torch._split.short.planner import TurnPlan
 from seqsync.torch._split.state.large.lending import LargeCache
 from seqsync.torch._split.state.operands import Arithmetic
 from seqsync.torch._split.waiting import holding, offers, restarts

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._internals import compat
-from seqsync.torch._models import outputs
+from seqsync.torch._models.call import outputs
 from seqsync.torch._models.sending.packing import is_dense
 from seqsync.torch._sharded.operators import each_tensor
 from seqsync.torch._sharded.semantics import geometry, views

@@ -18,7 +18,7 @@ from torch.utils.weak import TensorWeakRef, WeakIdKeyDictionary
 from seqsync._patching import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
-from seqsync.torch._models.outputs import LARGE_BYTES
+from seqsync.torch._models.call.outputs import LARGE_BYTES
 from seqsync.torch._models.sending.packing import is_dense
 from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, repeat_view

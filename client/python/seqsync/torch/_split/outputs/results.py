@@ -19,7 +19,7 @@ from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core.averaging.owners import full_shape
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
-from seqsync.torch._models import outputs
+from seqsync.torch._models.call import outputs
 from seqsync.torch._models.sending import contents, own_logits
 from seqsync.torch._models.sending.packing import is_dense, pack
 from seqsync.torch._models.sending.snapshot import Edits

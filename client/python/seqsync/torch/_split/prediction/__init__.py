@@ -1,4 +1,4 @@
-"""Lets short batches run whole, each on its own rank and all at once, in place of their turns.
+"""Predicts the memory that a call needs if it runs whole, so that short batches need no turn.
 
     tokens.py     how many tokens a call will have, from the shapes of its inputs
     demand.py     how much memory they need

@@ -27,7 +27,7 @@ from torch import Tensor
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._split.short.tokens import Shape
+from seqsync.torch._split.prediction.tokens import Shape
 
 _LEAST_SAVED_STEPS = 2  # in FLOPs, from which on a call that fits gets a turn for balance
 

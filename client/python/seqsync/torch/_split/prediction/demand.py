@@ -20,10 +20,10 @@ import torch
 from torch import nn
 
 from seqsync.torch._core.averaging import owners
-from seqsync.torch._models.module_tree import is_stack
+from seqsync.torch._models.layers.module_tree import is_stack
 from seqsync.torch._sharded.call import MIN_TOKENS
 from seqsync.torch._sharded.reporting.footprint import Footprint
-from seqsync.torch._split.short.tokens import Shape
+from seqsync.torch._split.prediction.tokens import Shape
 
 LOGIT_BYTES = 14  # for a token and a class: the logit, the log-softmax and two gradients
 FEATURE_BYTES = 64  # for a token and a feature: the least that a layer's backward pass needs

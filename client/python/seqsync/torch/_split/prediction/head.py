@@ -18,8 +18,8 @@ from seqsync.torch._sharded.logits.copies import WeightCopies
 from seqsync.torch._sharded.logits.formula import Formula
 from seqsync.torch._sharded.logits.head import dtype_of_linear
 from seqsync.torch._split.outputs import logits
-from seqsync.torch._split.short import tokens
-from seqsync.torch._split.short.demand import layers_of
+from seqsync.torch._split.prediction import tokens
+from seqsync.torch._split.prediction.demand import layers_of
 
 _LARGE_LOGITS = 1 << 26  # elements, which take 256 MiB in float32
 

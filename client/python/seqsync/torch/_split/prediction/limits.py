@@ -16,13 +16,13 @@ from collections.abc import Hashable, Iterator, Sequence
 from torch import nn
 
 from seqsync.torch._internals import tree
-from seqsync.torch._models.cost import AssumedTransformer
-from seqsync.torch._models.record import RecordedCall
+from seqsync.torch._models.call.cost import AssumedTransformer
+from seqsync.torch._models.explain.record import RecordedCall
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.reporting.footprint import Footprint
 from seqsync.torch._split.decision.fitting import WholeNeed
-from seqsync.torch._split.short import head
-from seqsync.torch._split.short.demand import (
+from seqsync.torch._split.prediction import head
+from seqsync.torch._split.prediction.demand import (
     FEATURE_BYTES,
     LOGIT_BYTES,
     MASK_BYTES,
@@ -31,8 +31,8 @@ from seqsync.torch._split.short.demand import (
     Demand,
     WeightBytes,
 )
-from seqsync.torch._split.short.measured import Integers, Measured, Nearest, nearest_of
-from seqsync.torch._split.short.tokens import Shape, Sizes, TokenCounts, has_counted_prompt
+from seqsync.torch._split.prediction.measured import Integers, Measured, Nearest, nearest_of
+from seqsync.torch._split.prediction.tokens import Shape, Sizes, TokenCounts, has_counted_prompt
 
 _POSITIONS = 8  # later calls before one backward pass count as the last of these
 _KINDS_KEPT = 64

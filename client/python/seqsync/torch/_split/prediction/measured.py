@@ -17,8 +17,8 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from seqsync.torch._split.short.demand import Demand
-from seqsync.torch._split.short.tokens import Shape
+from seqsync.torch._split.prediction.demand import Demand
+from seqsync.torch._split.prediction.tokens import Shape
 
 _LONGER = 1.25  # times the size of a measured turn, from which on another one is measured
 _BEYOND = 1.05  # likewise, if `auto` has chosen a turn anyway

@@ -11,7 +11,7 @@ from torch import nn
 from seqsync.errors import warn
 from seqsync.torch._core.averaging import owners
 from seqsync.torch._core.runtime import Runtime
-from seqsync.torch._models.cost import AssumedTransformer, Cost, cost_of
+from seqsync.torch._models.call.cost import AssumedTransformer, Cost, cost_of
 
 # What a turn adds on the host to a split call: in all, and for a counted operator in all passes.
 # Neither grows with the group. Long kernels hide a part, but such calls gain from a turn anyway.

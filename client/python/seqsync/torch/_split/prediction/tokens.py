@@ -16,7 +16,7 @@ from torch import Tensor
 
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.unsplit_call import has_long_input
+from seqsync.torch._models.call.unsplit_call import has_long_input
 from seqsync.torch._sharded.call import MIN_TOKENS
 from seqsync.torch._split.decision.fitting import PROMPT_TOKENS
 

@@ -38,7 +38,7 @@ from torch import Tensor, nn
 
 from seqsync.torch._core.containers import SCALARS
 from seqsync.torch._internals import compat
-from seqsync.torch._models.outputs import LARGE_BYTES
+from seqsync.torch._models.call.outputs import LARGE_BYTES
 from seqsync.torch._models.sending import contents, own_device
 from seqsync.torch._models.sending.contents import Edit, Items, Key
 from seqsync.torch._models.sending.packing import Packed, SentLate, is_dense, pack

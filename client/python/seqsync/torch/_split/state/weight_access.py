@@ -25,7 +25,7 @@ from seqsync._packages import with_script_line
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.consistency import differences
 from seqsync.torch._internals import compat
-from seqsync.torch._models.batch_loop import collectives
+from seqsync.torch._models.turn import collectives
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split import phases
 from seqsync.torch._split.waiting import holding

@@ -25,12 +25,12 @@ from seqsync.torch._core.gpu.cudnn_plans import Choices
 from seqsync.torch._core.runtime import History, TurnOptions
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.batch_loop.adapter import naming_owner
-from seqsync.torch._models.hooks import count_hooks
-from seqsync.torch._models.record import RecordedCall
+from seqsync.torch._models.call.hooks import count_hooks
+from seqsync.torch._models.explain.record import RecordedCall
 from seqsync.torch._models.sending import contents, own_device
 from seqsync.torch._models.sending.packing import Packed, SentLate, broadcast, pack
 from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, View
+from seqsync.torch._models.turn.adapter import naming_owner
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import RunningTurn
 from seqsync.torch._sharded.interop import checkpoints, new_memory
@@ -48,8 +48,8 @@ from seqsync.torch._split.outputs.inner_outputs import GradientTap
 from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
-from seqsync.torch._split.short import room
-from seqsync.torch._split.short.tokens import Shape
+from seqsync.torch._split.prediction import room
+from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers, LateWrite
 from seqsync.torch._split.state.operands import Operands
 from seqsync.torch._split.state.present import Changes, objects_in

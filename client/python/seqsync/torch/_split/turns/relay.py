@@ -41,7 +41,7 @@ from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.backward_writes import ScriptTensors
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import CallState, Phase
-from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.prediction.planner import TurnPlan
 from seqsync.torch._split.state import present
 from seqsync.torch._split.turns import heap, other_draws, threads
 from seqsync.torch._split.turns.passes import ForwardResult, Passes

@@ -28,8 +28,8 @@ from seqsync.torch._split.backward.reducers import FsdpOptions
 from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import OfferTerms
-from seqsync.torch._split.short.limits import Limits
-from seqsync.torch._split.short.tokens import Shape
+from seqsync.torch._split.prediction.limits import Limits
+from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.state import present
 from seqsync.torch._split.state.frozen import FrozenWeights
 from seqsync.torch._split.state.large.lending import LargeCache

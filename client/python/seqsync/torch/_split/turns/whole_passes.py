@@ -27,8 +27,8 @@ from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.outputs.backward_writes import Writes
 from seqsync.torch._split.outputs.caches import UnaskedCache
 from seqsync.torch._split.phases import CallState, Phase
-from seqsync.torch._split.short import head
-from seqsync.torch._split.short.planner import TurnPlan
+from seqsync.torch._split.prediction import head
+from seqsync.torch._split.prediction.planner import TurnPlan
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers
 from seqsync.torch._split.turns import other_draws, threads
 from seqsync.torch._split.turns.passes import ForwardResult, Graph, Passes, Script

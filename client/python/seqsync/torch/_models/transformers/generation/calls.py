@@ -25,9 +25,9 @@ from seqsync.errors import Error, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import map_tensors
 from seqsync.torch._internals import compat
-from seqsync.torch._models import agreement, split_call, unsplit_call
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs, by_name
+from seqsync.torch._models.call import agreement, split_call, unsplit_call
 from seqsync.torch._models.family import Family, Hints
 from seqsync.torch._models.transformers import attention_functions, mask, padding, registries
 from seqsync.torch._models.transformers.generation import cache as kv

@@ -1,0 +1,1 @@
+"""Counts how well the calls of a step are split, for `explain` and for warnings."""

@@ -1,0 +1,1 @@
+"""Compares a split step with an unsplit one, for `verify`. Start at comparison.py."""

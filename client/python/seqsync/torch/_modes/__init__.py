@@ -1,0 +1,1 @@
+"""Has the side modes: `turns`, `per_rank_batches="separate"` and `Elastic`."""
