@@ -55,6 +55,9 @@ class TurnOptions(NamedTuple):
     received: Mapping[int, tuple[int, int]] = {}
 
 
+NO_TURN = TurnOptions()
+
+
 class Runtime:
     """Counts the steps of a context, and keeps its parameters equal on all ranks.
 
@@ -80,7 +83,6 @@ class Runtime:
         self.overwrites = Overwrites()  # of such inputs
         # Only SEQSYNC_SPLIT has it. See _split/waiting/restarts.py.
         self.begin_attempt: Callable[[int], Callable[[], str | None]] | None = None
-        self.turn = TurnOptions()
         self.step_count = 0
         self.latest_step: Step | None = None
         self.dropout = Dropout()
@@ -156,7 +158,10 @@ class Runtime:
         self.weights.remember(named)
 
     def prepare(
-        self, is_shared: bool = True, compared: Callable[[], Mapping[str, object]] = dict
+        self,
+        is_shared: bool = True,
+        compared: Callable[[], Mapping[str, object]] = dict,
+        turn: TurnOptions = NO_TURN,
     ) -> set[str]:
         """Ends the previous step, and follows what has changed since.
 
@@ -173,14 +178,14 @@ class Runtime:
         gradients.queued &= compat.in_backward()  # a backward pass that raised leaves it set
         self.jobs.reopen_if_closed()
 
-        is_further_turn = self.turn.are_weights_compared
+        is_further_turn = turn.are_weights_compared
         parameters = {} if is_further_turn else self.parameters.by_name()
         values = compared()
         # In these cases, the running call has already compared the weights.
         if self.jobs.subgroup or self.in_split_call or self.is_decoding or is_further_turn:
             differing = set(self.group.compare(**values)) if values else set()
         else:
-            differing = self._follow_weights(parameters, is_shared, values)
+            differing = self._follow_weights(parameters, is_shared, values, turn)
 
         if is_shared:
             self.jobs.compare_gpus()  # the model may have moved
@@ -197,10 +202,14 @@ class Runtime:
         return differing
 
     def _follow_weights(
-        self, parameters: dict[str, nn.Parameter], is_shared: bool, others: Mapping[str, object]
+        self,
+        parameters: dict[str, nn.Parameter],
+        is_shared: bool,
+        others: Mapping[str, object],
+        turn: TurnOptions,
     ) -> set[str]:
         named = self._weights(parameters)
-        unused = self.turn.unused
+        unused = turn.unused
         differing = set()
         try:
             if is_shared:
@@ -210,10 +219,10 @@ class Runtime:
                 replicas.equalize(self.everyone, new.values())
             self.weights.remember(named)
             # Calls with a KV cache begin no step, and must not all read every weight.
-            is_forced = self.turn.must_compare_weights
+            is_forced = turn.must_compare_weights
             if is_shared and (is_forced or self._compared_step != self.step_count):
                 used = {name: x for name, x in named.items() if id(x) not in unused}
-                steps = CHECK_INTERVAL if is_forced else self.turn.turns
+                steps = CHECK_INTERVAL if is_forced else turn.turns
                 self.parameters.compare(self.step_count, used, self.group, steps)
                 self._compared_step = self.step_count
         except Error as error:

@@ -26,6 +26,7 @@ from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError, may_be_from_unequal_calls, warn
 from seqsync.torch._core.call import Call
 from seqsync.torch._core.context import Context
+from seqsync.torch._core.runtime import NO_TURN, Runtime, TurnOptions
 from seqsync.torch._internals import compat
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._plan.tables import Tables
@@ -80,6 +81,8 @@ class RunningTurn(NamedTuple):
     may_run_whole: bool  # so an error is better than a warning of other results
     needs_plain_masks: bool  # of dropout, since an unsplit pass may have to repeat this one
     may_observe_logits: bool  # the model may ask for their gradient after it has used them
+    runtime: Runtime  # of the called model, for which alone the options hold
+    options: TurnOptions
 
 
 class _Running(threading.local):
@@ -95,6 +98,17 @@ class _Running(threading.local):
 
 
 running = _Running()
+
+
+def turn_options(runtime: Runtime) -> TurnOptions:
+    turn = running.turn
+    return turn.options if turn and turn.runtime is runtime else NO_TURN
+
+
+def with_turn_options(options: TurnOptions) -> contextlib.AbstractContextManager[None]:
+    """No argument could take them to the adapter, since the script's hooks lie in between."""
+    assert running.turn
+    return patched(running, "turn", running.turn._replace(options=options))
 
 
 class SplitCall(Call):

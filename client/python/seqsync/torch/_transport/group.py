@@ -74,6 +74,12 @@ class Group:
         mine = torch.tensor([values], dtype=torch.int64, device="cpu")
         return self.transport.all_gather(mine, [1] * self.size).tolist()
 
+    def on_any_rank(self, flag: bool) -> bool:
+        return [1] in self.numbers(flag)
+
+    def on_all_ranks(self, flag: bool) -> bool:
+        return [0] not in self.numbers(flag)
+
     def compare(self, **values: object) -> dict[str, list[int]]:
         """Compares the `repr` of each of `values` between the ranks, in one message.
 

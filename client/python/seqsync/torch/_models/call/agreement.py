@@ -38,7 +38,7 @@ from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.call import hooks, mismatches, outputs
 from seqsync.torch._models.call.mismatches import Modes
 from seqsync.torch._models.family import Family, Hints
-from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.call import SplitCall, running, turn_options
 from seqsync.torch._sharded.interop import block, new_memory
 from seqsync.torch._sharded.lone_reads.reads import share
 from seqsync.torch._sharded.tensor import full_tensor, is_split
@@ -73,7 +73,7 @@ def begin_call(adapter: AdapterState, module: nn.Module, inputs: Inputs) -> Star
         counts = _count_hooks(adapter)
         compared = functools.partial(_compared_at_start, adapter, module, inputs, modes, counts)
         with new_memory.paused(), block.planning_mode(module):
-            differing = runtime.prepare(compared=compared)
+            differing = runtime.prepare(compared=compared, turn=turn_options(runtime))
         if not differing & {"inputs", "modes"}:
             return Start(differing, counts)
         of_modes = mismatches.compare_modes(runtime.group, module, modes)
@@ -122,7 +122,7 @@ def _compared_at_start(
 def _without_received_values(adapter: AdapterState, leaf: Leaf) -> Leaf:
     """A checksum waits for the GPU, and a tensor that one rank has just sent to all needs none."""
     path, x, in_object = leaf
-    received = adapter.context.runtime.turn.received
+    received = turn_options(adapter.context.runtime).received
     if isinstance(x, Tensor) and id(x) in received:
         position, writes = received[id(x)]
         if writes == compat.write_count(x):

@@ -24,7 +24,7 @@ from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.explain.counts import Counts
 from seqsync.torch._models.layers.module_tree import has_stack, is_trainable
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
-from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed
+from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed, turn_options
 from seqsync.torch._sharded.interop import block
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.reporting.observer import observing
@@ -123,7 +123,7 @@ def run(
         counter = contextlib.nullcontext(Counts())
     elif counter is None:
         counter = record.counting(module, inputs)
-    measurement = record.measurement(module, adapter.context.runtime.turn.must_measure)
+    measurement = record.measurement(module, turn_options(adapter.context.runtime).must_measure)
     with patched(adapter, "in_unsplit_call", True), entered(None), observing(measurement):
         with block.inside(None), counter as counts:
             result = yield args, kwargs

@@ -33,7 +33,7 @@ from seqsync.torch._models.turn.error_notes import FailedTurn
 from seqsync.torch._models.verification.comparison import Comparison
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded import operand_log
-from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.call import running, turn_options
 from seqsync.torch._transport.group import Group
 
 
@@ -173,7 +173,7 @@ class TurnAdapter(Adapter):
         will_run_whole = running.turn is not None and running.turn.needs_plain_masks
         runtime = self.context.runtime
         dropout = runtime.dropout
-        if dropout.has_other_masks and not (will_run_whole or runtime.turn.only_measures):
+        if dropout.has_other_masks and not (will_run_whole or turn_options(runtime).only_measures):
             warn(
                 f"{type(self.context.module).__name__} has {dropout.cause}, whose masks a split "
                 "call draws in its own way. The run is like one with another seed, also in later "

@@ -39,7 +39,7 @@ from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split import phases
 from seqsync.torch._split.calls import fitting_facts, joining_facts, large_arguments, parts
-from seqsync.torch._split.calls.beginning import Whole, begin
+from seqsync.torch._split.calls.beginning import Beginning, ScriptCall, Whole
 from seqsync.torch._split.calls.joining_facts import thread
 from seqsync.torch._split.decision import joining
 from seqsync.torch._split.decision.fitting import Fit
@@ -130,13 +130,12 @@ class _Route:
         self._state = state
         self._model = model
         self._module = wrappers.unwrap(called)
-        self._is_of_wrapper = called is not self._module
-        self._method = method
         self._arguments = args, kwargs
         self._inputs = by_name(self._module.forward, args, kwargs)
         self._has_gradients = torch.is_grad_enabled()
         self._is_layer = self._module in self._model.layers
         self._step = thread.step
+        self._call = ScriptCall(self._module, method, args, kwargs, called is not self._module)
         self._trains_in_eval_mode = False  # as it seems, before the first backward pass
         self._offered = thread.vae_call.part if thread.vae_call else self._module
         self._name = type(self._module).__name__
@@ -162,7 +161,7 @@ class _Route:
         training = joining.TrainingFacts() if self._has_gradients else None
         if training and not (callee.is_found or callee.is_layer):  # These facts take time.
             training = joining_facts.training_facts(
-                model, module, self._is_of_wrapper, self._inputs
+                model, module, self._call.is_of_wrapper, self._inputs
             )
         reason = joining.route_of_call(place, callee, training)
         if reason in joining.DOUBTS and not self._step:
@@ -183,10 +182,12 @@ class _Route:
         trained = joining_facts.trained_anyway(model, self._module)
         # A script may turn dropout off in this way. Without sharding, any offer gets its turns.
         if doubt is Reason.EVAL_MODE and model.communicates:
-            has_experts = bool(experts.layers_of(model.module))  # whose collectives have no vote
+            # The collectives of experts cannot check that all ranks have come.
+            has_experts = bool(experts.layers_of(model.module))
             self._trains_in_eval_mode = model.may_train_in_eval_mode and not has_experts
         result = yield from self._run_offered(place, callee, functools.partial(trained.add, doubt))
-        if self._state.phase in phases.AWAITING_BACKWARD:  # its own backward pass notes that
+        # If the call has had turns, its backward pass adds the doubt to `trained` by itself.
+        if self._state.phase in phases.AWAITING_BACKWARD:
             return result
         was_planned = model.planned_calls > count
 
@@ -272,7 +273,7 @@ class _Route:
     def _seems_to_train(self) -> bool:
         """Returns whether a backward pass is likely, in which a whole call may not fit."""
         if self._trains_in_eval_mode:
-            return self._model.gathers  # or else one rank may make the call alone
+            return self._model.gathers  # With whole weights, one rank may call it alone.
         if not (self._has_gradients and (self._model.is_found or self._is_layer)):
             return compat.in_backward()
         if any(x.requires_grad for x in tensors_of(self._inputs).values()):
@@ -404,7 +405,7 @@ class _Route:
         result = yield from self._run_until_backward(plan)
         needed = allocator_bytes(device, "allocated") - before
         if (peak := allocator_bytes(device, "allocated", "peak")) > earlier_peak:
-            needed = peak - before  # which includes what a checkpointed layer has freed
+            needed = peak - before  # The peak includes what a checkpointed layer has freed.
         limits = model.short_calls.limits(self._module, True)
         limits.exceeds_estimate = large_arguments.would_gain(needed, self._inputs, model.run.size())
         if not limits.exceeds_estimate:
@@ -416,14 +417,13 @@ class _Route:
         state = self._state
         model = self._model
         try:
-            call = begin(state, model, self._module, self._method, *self._arguments, self._step)
+            call = Beginning(state, model, self._call).run()
             if isinstance(call, Whole):
                 return call
             self._log_plan(call.plan)
-            call.is_of_wrapper = self._is_of_wrapper
             result = call.run()
         except NeedsAllBatches as found:
-            obstacle = ObstacleError(*found.args[0])
+            obstacle = ObstacleError(*found.why)
         except (ObstacleError, failures.BeginAgain):
             raise
         except Exception as error:
@@ -432,7 +432,7 @@ class _Route:
                 raise
             obstacle = cause
         else:
-            if not state.has_result:  # or else it has been counted as a whole call
+            if not state.has_result:  # A call with a result has been counted as a whole one.
                 model.count_call(self._module, call.plan)
             if not self._has_gradients:
                 model.short_calls.limits(self._module, False).caches.update(caches.unasked(result))
@@ -513,7 +513,7 @@ class _Route:
         # A turn inside a module that gathers its weights would have to gather them again.
         if inside is Inside.NOTHING or compat.is_fsdp(self._module):
             return False
-        if thread.vae_call:  # whose layers run for each few frames, and share a cache
+        if thread.vae_call:  # A VAE's layers run for each few frames, and share a cache.
             return False
         if inside is Inside.BACKBONES:
             return True
@@ -534,7 +534,7 @@ class _Route:
     def _explain(self, why: Why, is_offered: bool = False) -> None:
         """Keeps `why` the call runs whole, in case that memory runs out, and warns if it may."""
         model = self._model
-        if self._state.phase is not Phase.AS_SCRIPT:  # which has had its line
+        if self._state.phase is not Phase.AS_SCRIPT:  # Such a call has logged its route.
             _log(self._state, self._module, CallRoute.WHOLE, why)
         self._whole = note.whole_call(self._name, why, model, bool(thread.vae_call))
         if why.reason.value.warns and ((self._has_gradients and not is_offered) or self._is_long()):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import torch
 from torch import nn
@@ -33,6 +33,13 @@ class Meeting(enum.IntEnum):
     HOLDER = 2  # until the owner of the running turn brings its gradients, or lets the others go
     BACKWARD = 3
     DERIVATIVE = 4
+
+
+class _Row(NamedTuple):
+    reason: int
+    number: int  # of the call that the meeting is about
+    calls: int  # so far
+    values: list[int]
 
 
 class Meetings:
@@ -77,7 +84,7 @@ class Meetings:
         result = offers.offer(kind, size, False, offers.LONG_WAIT_SECONDS, line)
         if result.why_alone:
             return result
-        if len({row[0] for row in self.meet(reason, 0, number)}) > 1:
+        if len({theirs for theirs, *_ in self.meet(reason, 0, number)}) > 1:
             return offers.OfferResult("they are in that of another call")
         return result
 
@@ -98,10 +105,8 @@ class Meetings:
     def have_all_come(self) -> bool:
         """Returns False if others have gone on to a collective or to their backward pass."""
         assert self._model.adapter
-        if (
-            self._model.is_in_step and not self._model.adapter.reads.expects_absence
-        ):  # it cannot be alone
-            return True
+        if self._model.is_in_step and not self._model.adapter.reads.expects_absence:
+            return True  # A rank whose passes have collectives of all ranks cannot be alone.
         begun = compat.collectives_begun()
         if self._alone_since == begun:
             return False
@@ -143,24 +148,28 @@ class Meetings:
     def meet(self, reason: Meeting, number: int, *values: int) -> list[list[int]]:
         """Returns the `values` of the ranks that run in step with this one. Collective."""
         rows = self._exchange(reason, number, values)
-        if len({tuple(row[:2]) for row in rows}) > 1:
+        if len({(row.reason, row.number) for row in rows}) > 1:
             raise self.explained(UnsupportedError("the ranks are at different lines", "INVALID"))
-        self._calls = max(row[2] for row in rows)  # they may differ after an error
-        return [row[3:] for row in rows]
+        self._calls = max(row.calls for row in rows)  # The counts may differ after an error.
+        return [row.values for row in rows]
 
-    def _exchange(self, reason: Meeting, number: int, values: tuple[int, ...]) -> list[list[int]]:
+    def on_any_rank(self, reason: Meeting, number: int, flag: bool) -> bool:
+        return any(theirs for theirs, *_ in self.meet(reason, number, flag))
+
+    def _exchange(self, reason: Meeting, number: int, values: tuple[int, ...]) -> list[_Row]:
         runtime = self._model.runtime
         assert len(values) <= _MEETING_VALUES
         padded = *values, *[0] * (_MEETING_VALUES - len(values))
 
-        def exchange() -> list[list[int]]:
+        def exchange() -> list[_Row]:
             runtime.revive()
             ranks = (
                 runtime.everyone
                 if self._model.is_in_step and not self._failures.retry
                 else runtime.group
             )
-            return ranks.numbers(reason, number, self._calls, *padded)
+            rows = ranks.numbers(reason, number, self._calls, *padded)
+            return [_Row(reason, number, calls, rest) for reason, number, calls, *rest in rows]
 
         return self._run_meeting(exchange, may_repeat=reason is not Meeting.HOLDER)
 

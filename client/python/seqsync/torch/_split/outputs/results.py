@@ -11,7 +11,7 @@ from __future__ import annotations
 import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 
 from torch import Tensor
 
@@ -36,6 +36,12 @@ from seqsync.torch._split.outputs.inner_outputs import GradientTap, InnerOutputs
 from seqsync.torch._split.outputs.logits.tensor import LARGE_BYTES
 from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._transport.group import Group
+
+
+class Unpacked(NamedTuple):
+    value: Any
+    edits: Edits
+    counterparts: list[Tensor]  # that the script has of the `watched` tensors
 
 
 class Results:
@@ -141,13 +147,10 @@ class Results:
         """Returns whether an activation has left the call outside its return `value`."""
         return not self._inner_ids.issubset(map(id, tensors_of([value]).values()))
 
-    def unpack(
-        self, tensors: Sequence[Tensor], originals: Sequence[Tensor] = ()
-    ) -> tuple[Any, Edits, list[Tensor]]:
+    def unpack(self, tensors: Sequence[Tensor], originals: Sequence[Tensor] = ()) -> Unpacked:
         """Returns the value and the edits with `tensors` in the place of its own.
 
-        It repeats the writes on the `originals` of the given tensors. Its last result has the
-        script's counterparts of the `watched` tensors.
+        It repeats the writes on the `originals` of the given tensors.
         """
         remaining = iter(tensors)
         restored = []
@@ -168,7 +171,7 @@ class Results:
         inner = itertools.compress(enumerate(restored), self._are_inner)
         self.inner = InnerOutputs({i: x for i, x in inner if x.requires_grad}, self._with_tap)
         value, edits, _ = self._packed.unpack(restored)
-        return value, self._other_edits | edits, [*restored, *self._unsent()]
+        return Unpacked(value, self._other_edits | edits, [*restored, *self._unsent()])
 
     def _unsent(self) -> list[Tensor]:
         """Returns the plain tensors that the owner gets straight from its first pass."""

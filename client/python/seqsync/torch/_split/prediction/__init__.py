@@ -12,5 +12,5 @@
     head.py       keeps a whole call from holding all its logits
 
 If no call gets a turn, each runs as without seqsync. Otherwise the short ones are the last pass of
-the relay, in `whole_passes.py`.
+the relay, in `turns/whole_turn.py`.
 """

@@ -95,7 +95,7 @@ class FrozenWeights:
         if is_own:
             self.give_back()
         is_missing = not is_own and self._borrowed != wanted
-        if not any(flag for (flag,) in self._group.numbers(is_missing)):
+        if not self._group.on_any_rank(is_missing):
             return
         self._settle()
         if is_missing:

@@ -52,10 +52,14 @@ class TurnState:
         """Frees the further objects that no graph refers to, and returns the paths of the rest.
 
         A batch in a dict would otherwise stay whole on all ranks until the backward pass.
+        Python has no weak reference to a dict or a list, so only its count shows that a checkpoint
+        or a hook has one. A count that is too high costs memory, and changes no result.
         """
         snapshot = self._containers
-        for path in list(snapshot.containers):  # each comes before those inside it
-            if sys.getrefcount(snapshot.containers[path]) == 2:  # the table and this call
+        only_in_table: dict[str, object] = {"": {}}
+        unused = sys.getrefcount(only_in_table[""])
+        for path in list(snapshot.containers):  # Each container precedes those inside it.
+            if sys.getrefcount(snapshot.containers[path]) == unused:
                 del snapshot.containers[path], snapshot.saved[path]
         return {*snapshot.containers, *self._arrays}
 

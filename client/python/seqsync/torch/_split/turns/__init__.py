@@ -1,12 +1,15 @@
 """Orders and runs the passes of a call that takes turns.
 
-Read the first three files first:
+Read the first six files first:
 
     relay.py            orders the turns, as a relay or as a replay
     request.py          saves a rank's call, so that its group can compute it
-    passes.py           runs the forward and the backward pass of one turn
+    messages.py         defines what the owner of a turn sends
+    turn.py             sends that, and holds what the two passes of a turn share
+    forward.py          runs the forward pass, and hands the results to the owner
+    backward.py         runs the backward pass
     derivatives.py      selects the side effects of `torch.autograd.grad`
-    whole_passes.py     runs the passes of the short batches beside the turns
+    whole_turn.py       runs the passes of the short batches beside the turns
     other_draws.py      keeps this rank's random streams for its other threads
     writes.py           keeps the model's prints, logs and files from being written in each turn
     threads.py          runs the later turns on a thread of their own

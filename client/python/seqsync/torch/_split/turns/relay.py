@@ -44,15 +44,26 @@ from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.prediction.planner import TurnPlan
 from seqsync.torch._split.state import present
 from seqsync.torch._split.turns import heap, other_draws, threads
-from seqsync.torch._split.turns.passes import ForwardResult, Passes
-from seqsync.torch._split.turns.request import Derivative, Request
-from seqsync.torch._split.turns.whole_passes import WholePasses, late_cache, plan_for_one_rank
+from seqsync.torch._split.turns.backward import BackwardPass
+from seqsync.torch._split.turns.forward import ForwardPass, ForwardResult
+from seqsync.torch._split.turns.messages import Derivative
+from seqsync.torch._split.turns.request import Request
+from seqsync.torch._split.turns.turn import Turn
+from seqsync.torch._split.turns.whole_turn import WholeTurn, late_cache, plan_for_one_rank
 from seqsync.torch._split.waiting import holding
 from seqsync.torch._split.waiting.obstacles import ObstacleError
 
 
 class NeedsAllBatches(Exception):  # noqa: N818
-    """Says that the first turn has run a collective or a log. Its argument is a `Why`."""
+    """Says that the first turn has run a collective or a log."""
+
+    def __init__(self, why: Why) -> None:
+        self.why = why
+
+
+class _Vote(NamedTuple):
+    releases: int  # whether the rank's script needs the others, which ends the relay
+    between: int  # a `Between`
 
 
 class Wish(NamedTuple):
@@ -78,6 +89,7 @@ class CallInTurns:
         plan: Has the order of the turns.
         number: Equal on all ranks.
         sums_on_owner: Whether each rank is to get the gradients of its own batch.
+        is_of_wrapper: Whether the script has called DeepSpeed's engine, and not a part of it.
     """
 
     def __init__(
@@ -88,29 +100,31 @@ class CallInTurns:
         plan: TurnPlan,
         number: int,
         sums_on_owner: bool,
+        is_of_wrapper: bool = False,
     ) -> None:
         self.state = state
         state.on_release(self._release)
         self.model = model
         self.sums_on_owner = sums_on_owner
         self.is_in_smaller_group = request.runtime is not model.runtime
-        self.is_of_wrapper = False  # the script has called DeepSpeed's engine, and not a part of it
+        self._is_of_wrapper = is_of_wrapper
         self.anchor = torch.empty(0, device=request.device, requires_grad=True)
         if request.options.fsdp1_call:
             self.anchor = request.options.fsdp1_call.linked(self.anchor)
         self.wish: Wish | None = None
         self._request = request
         self._number = number
-        self._lock = threading.RLock()  # another thread may release it; its waits have deadlines
+        self._lock = threading.RLock()  # Another thread may release the call.
         self._line = model.line
-        self._is_alone = not plan.sizes  # its further passes need no other rank
-        self.is_optional = state.offer is not None and not model.communicates  # for those ranks
+        self._is_alone = not plan.sizes  # The call's further passes need no other rank.
+        # The other ranks may leave out the backward pass of such a call.
+        self.is_optional = state.offer is not None and not model.communicates
         self._masks_before = request.runtime.dropout.other_masks
         self._has_had_backward = False
         self._has_other_masks = False  # known once the call has returned
         self._follow(plan)
         self._unstarted = self._turns.copy()
-        self._due: list[Passes] = []  # for a backward pass, the next one last
+        self._due: list[Turn] = []  # for a backward pass, the next one last
         self._outcome: ForwardResult | None = None
         self._early = EarlyGradients(model.weights.leaves)
         self._between = Between.NOTHING
@@ -122,13 +136,13 @@ class CallInTurns:
         """Creates the turns of `plan`."""
         common = self.state, self.model, self._request
         self.plan = plan
-        self._turns = [Passes(*common, owner, self.sums_on_owner) for owner in plan.owners]
-        if plan.whole:
-            self._turns.append(WholePasses(*common, plan))
-            self._turns[-1].mutes_hooks |= self.sums_on_owner
-        self._latest = self._turns[0]  # that has begun a pass
+        cache = None
         if self._request.is_unknown and not (self.model.gathers or self.state.has_result):
-            self._own_turn.replace_cache = functools.partial(late_cache, self.model, self._request)
+            cache = functools.partial(late_cache, self.model, self._request)
+        self._turns = [Turn(*common, owner, self.sums_on_owner, cache) for owner in plan.owners]
+        if plan.whole:
+            self._turns.append(WholeTurn(*common, plan, self.sums_on_owner, cache))
+        self._latest = self._turns[0]  # that has begun a pass
 
     @property
     def inner_outputs(self) -> InnerOutputs:
@@ -214,7 +228,7 @@ class CallInTurns:
     def _run(self) -> tuple[Any, bool]:
         offer = self.state.offer if self.state.rewind else None
         with self._computing():
-            if offer and offer.is_checkpointed:  # whose function a turn must not be inside
+            if offer and offer.is_checkpointed:  # A turn must not run inside that checkpoint.
                 errors = self._on_worker(self._run_offered)
             elif self.is_in_smaller_group and not self.model.gathers:
                 errors = self._start_in_smaller_group()
@@ -230,7 +244,7 @@ class CallInTurns:
                 self._on_worker(self._serve, [], None, False)
                 self._advance()
             if self._due and not self._request.has_gradients:
-                self._due.pop().drop_graph()
+                BackwardPass(self._due.pop()).drop_graph()
         if self.state.has_result:
             self.model.changing[self._request.module] = self._request.state.changing()
             return None, False
@@ -240,14 +254,14 @@ class CallInTurns:
         """Drops the forward pass, which no script has seen, so that the ranks decide again."""
         self._outcome = None
         turn = self._due.pop()
-        self._on_worker(turn.drop_graph)
+        self._on_worker(BackwardPass(turn).drop_graph)
         if not self.model.has_repeated:  # A whole call may follow, which nothing would check.
             self._on_worker(self._repeat_once, turn, False)
-            self.model.has_repeated = False  # after a backward pass
-        self._request.runtime.dropout.other_masks = self._masks_before  # no result has them
+            self.model.has_repeated = False  # That check had no backward pass before it.
+        self._request.runtime.dropout.other_masks = self._masks_before  # No result has those masks.
         self.state.is_measured = True
         assert self.model.adapter
-        self.model.adapter.record.end_own()  # which gets no loss
+        self.model.adapter.record.end_own()  # The dropped pass gets no loss.
         raise failures.BeginAgain
 
     def _run_offered(self) -> dict[int, OutOfMemoryError]:
@@ -259,7 +273,7 @@ class CallInTurns:
         if self._request.has_gradients:
             self._due[-1].check()
         else:
-            self._due.pop().drop_graph()
+            BackwardPass(self._due.pop()).drop_graph()
         self._check_masks()
         runtime.jobs.commit()  # the step of a call without a backward pass would time out
         runtime.group.numbers(0)  # no rank goes on while another may still fail
@@ -273,7 +287,7 @@ class CallInTurns:
         assert self.state.offer
         if not (request.needs_plain_masks and self._has_drawn_other_masks()):
             return
-        request.runtime.dropout.other_masks = self._masks_before  # no result will have them
+        request.runtime.dropout.other_masks = self._masks_before  # No result will have those masks.
         if request.has_gradients and not self.state.offer.is_checkpointed:
             raise UnsupportedError(
                 "one rank alone could not repeat the dropout masks of its attention; if all ranks "
@@ -290,7 +304,7 @@ class CallInTurns:
     def _advance(self) -> None:
         """Runs the next forward pass. A replay takes them backwards, to keep the first graph."""
         if self._due:
-            self._on_worker(self._due[-1].drop_graph)
+            self._on_worker(BackwardPass(self._due[-1]).drop_graph)
             heap.trim(self._request.device)
         is_first = len(self._unstarted) == len(self._turns)
         turn = self._latest = self._unstarted.pop(0 if self._is_relayed else -1)
@@ -301,7 +315,7 @@ class CallInTurns:
         self.state.runs_collectives = is_first and turn.is_split and not has_groups
         is_timed = turn.is_own and turn.is_split and not self.state.offer
         with self.model.replays.holds.timing_forward() if is_timed else contextlib.nullcontext():
-            outcome = turn.forward()
+            outcome = ForwardPass(turn).run()
         if obstacle := self.state.obstacle:
             self._give_up(obstacle, is_first)
         if turn.is_own:
@@ -313,7 +327,9 @@ class CallInTurns:
         """Ends the turns at an obstacle. After the first turn, the call cannot start again."""
         if not is_first or self._request.is_derivative:
             raise holding.too_late(why)
-        self._on_worker(functools.partial(self._due.pop().drop_graph, is_checked=False))
+        self._on_worker(
+            functools.partial(BackwardPass(self._due.pop()).drop_graph, is_checked=False)
+        )
         raise NeedsAllBatches(why)
 
     def _finish_forward_passes(self) -> None:
@@ -333,17 +349,18 @@ class CallInTurns:
         given = [originals.get(i, x) for i, x in enumerate(tensors)]
         streams.set_states(request.stream_device, request.advanced(outcome.streams))
         if request.is_derivative:
-            value, edits, _ = outcome.results.unpack(given)
-            self._own_turn.apply(edits)
+            unpacked = outcome.results.unpack(given)
+            self._own_turn.apply(unpacked.edits)
             self._script_tensors.repeat(outcome.backward_writes, self._line)
         else:
             request.state.keep(outcome.state)
             for write in outcome.late_writes:
                 write.apply(request.state_tensors)
             passed = [*request.argument_tensors, *request.state_tensors]
-            value, edits, counterparts = outcome.results.unpack(given, passed)
+            unpacked = outcome.results.unpack(given, passed)
+            edits = unpacked.edits
             request.inner_outputs = outcome.results.inner
-            self._script_tensors = ScriptTensors(counterparts)
+            self._script_tensors = ScriptTensors(unpacked.counterparts)
             self._own_turn.apply(edits)
             if request.has_gradients:
                 further = request.argument_objects | present.objects_in(edits, "new", request.state)
@@ -351,10 +368,10 @@ class CallInTurns:
                 request.present.note_return({k: x for k, x in further.items() if k in used})
             request.forget_script()
             self.model.changing[request.module] = request.state.changing()
-        return value, any(x.requires_grad for x in tensors)
+        return unpacked.value, any(x.requires_grad for x in tensors)
 
     @property
-    def _own_turn(self) -> Passes:
+    def _own_turn(self) -> Turn:
         return next(turn for turn in self._turns if turn.is_own)
 
     # See Note [Running out of memory] in failures.py
@@ -372,7 +389,7 @@ class CallInTurns:
                 errors[self._due.pop().owner] = error
             is_started = self._is_relayed and not errors
         if errors and self._due:
-            self._on_worker(self._due.pop().drop_graph)
+            self._on_worker(BackwardPass(self._due.pop()).drop_graph)
         are_in_step = self.model.communicates and self._request.has_gradients
         if errors and are_in_step and self.model.has_several_groups:
             if self._is_relayed:  # the other groups wait for this one's gradients
@@ -390,8 +407,7 @@ class CallInTurns:
             has_failed = True
             runtime.jobs.abort(error)
             failures.free_activations(error)
-        answers = self.model.meetings.meet(Meeting.HOLDER, self._number, has_failed)
-        if not any(flag for flag, *_ in answers):
+        if not self.model.meetings.on_any_rank(Meeting.HOLDER, self._number, has_failed):
             return {}
         size = runtime.group.size
         text = f"no longer uses groups of {size} ranks, since a turn has failed on one"
@@ -401,7 +417,7 @@ class CallInTurns:
         self.model.failures.graph_version += 1
         self.state.rewind = self._outcome = None
         while self._due:
-            self._due.pop().drop_graph()
+            BackwardPass(self._due.pop()).drop_graph()
         raise failures.BeginAgain(text)
 
     def _raise_on_owners(self, errors: dict[int, OutOfMemoryError]) -> NoReturn:
@@ -416,7 +432,7 @@ class CallInTurns:
                 raise errors[rank]
             raise failures.BeginAgain(*errors.popitem()[1].args)
         finally:
-            errors.clear()  # or they would form a cycle with their tracebacks
+            errors.clear()  # The errors would otherwise form a cycle with their tracebacks.
 
     def _note_lost_batch(self) -> None:
         """Notes that this rank raises for another's batch. With sharded weights, all ranks must."""
@@ -436,12 +452,13 @@ class CallInTurns:
             self._latest.settle()
         except Error as error:
             raise self.model.meetings.explained(error) from None
-        answers = self.model.meetings.meet(Meeting.HOLDER, self._number, releases, between)
-        if any(releases for releases, *_ in answers):
+        answers = self.model.meetings.meet(Meeting.HOLDER, self._number, *_Vote(releases, between))
+        votes = [_Vote(*answer[: len(_Vote._fields)]) for answer in answers]
+        if any(vote.releases for vote in votes):
             self.state.move_to(Phase.REPLAY)
             self._finish_forward_passes()
         elif self._own_turn in self._unstarted:
-            self._early.before_early_turn(Between(max(between for _, between, *_ in answers)))
+            self._early.before_early_turn(Between(max(vote.between for vote in votes)))
         return self._is_relayed
 
     @contextlib.contextmanager
@@ -524,7 +541,7 @@ class CallInTurns:
         if self._has_had_backward and self.model.reducer.averages_once:
             self._keep_own_gradients()
         self._has_had_backward = True
-        if self.is_of_wrapper and (scale := self.model.reducer.scale()) != 1:
+        if self._is_of_wrapper and (scale := self.model.reducer.scale()) != 1:
             grads = [None if grad is None else grad * scale for grad in grads]
         only = None if wish.weights is None else list(wish.weights)
         self.model.backward_passes += 1
@@ -539,7 +556,7 @@ class CallInTurns:
         if not wish.unfinished:
             self.model.replays.end_step()
             self.model.short_calls.note_peak(self._request.stream_device)
-        self._due = self._turns[::-1]  # for `retain_graph`
+        self._due = self._turns[::-1]  # With `retain_graph`, all turns are due again.
         if not wish.retains_graph:  # A loss that the script keeps must not keep its batch alive.
             self._request.argument_objects = {}
         input_grads, self._input_grads = self._input_grads, []
@@ -602,7 +619,7 @@ class CallInTurns:
             try:
                 while self._due:
                     self._serve(grads, only, is_last=False)
-                self._request.runtime.group.numbers(0)  # as in `_run_offered`
+                self._request.runtime.group.numbers(0)  # No rank goes on while one may still fail.
                 return None
             except Exception as error:
                 obstacle = self.model.failures.restart(self.state, error)
@@ -628,19 +645,20 @@ class CallInTurns:
             options.restored() if self._unstarted else contextlib.nullcontext(),
             options.deferring_all_reduce(ends_call),
         ):
-            outcome = turn.backward(grads, only, self._own_streams, is_last and ends_call)
+            outcome = BackwardPass(turn).run(grads, only, self._own_streams, is_last and ends_call)
         weights.kept_gradients = kept
         if turn.is_own:
-            self._input_grads, self._own_streams, writes = outcome
-            self._script_tensors.repeat(writes, self._line)
-        del outcome  # whose tensors may have shards
+            self._input_grads = outcome.input_grads
+            self._own_streams = outcome.streams
+            self._script_tensors.repeat(outcome.writes, self._line)
+        del outcome  # Its tensors may keep shards alive.
         turn.free_shards()
         heap.trim(self._request.device)
         if self._unstarted and (not self.model.has_repeated or self._must_check_queue(turn)):
             self._repeat_once(turn)
         turn.changes = None
 
-    def _must_check_queue(self, turn: Passes) -> bool:
+    def _must_check_queue(self, turn: Turn) -> bool:
         """Returns whether to repeat a turn of a model with a queue, in its calls 1, 4, 9 and so on.
 
         A bank of features may affect the results only once it is full.
@@ -651,13 +669,13 @@ class CallInTurns:
         is_square = math.isqrt(self._number) ** 2 == self._number
         return self._request.hints.has_queue and is_square and turn is self._turns[0]
 
-    def _repeat_once(self, turn: Passes, runs_backward: bool = True) -> None:
+    def _repeat_once(self, turn: Turn, runs_backward: bool = True) -> None:
         """Repeats one forward pass, as a check.
 
         Only a repeat shows that a call changes state which reach.py has not found.
         """
-        turn.forward(self._request.surroundings.for_repeat().run_unobserved)
-        turn.drop_graph(runs_backward)
+        ForwardPass(turn).run(self._request.surroundings.for_repeat().run_unobserved)
+        BackwardPass(turn).drop_graph(runs_backward)
         heap.trim(self._request.device)
 
     def _accumulate_with_graph(self, grads: Grads, wish: Wish) -> Grads:
@@ -701,7 +719,7 @@ class CallInTurns:
                     self.plan,
                     self.model.meetings.next_number(Meeting.DERIVATIVE, self._number),
                 )
-                self._on_worker(self._due[-1].drop_graph)
+                self._on_worker(BackwardPass(self._due[-1]).drop_graph)
         with phases.new_call(self.model, Phase.AGREEING) as state:
             state.move_to(Phase.REPLAY)
             state.offer = self.state.offer

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 import io
 import sys
 import types
@@ -23,7 +24,7 @@ from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.sending import contents, own_device, snapshot
 from seqsync.torch._models.sending.packing import Packed, StandIn, broadcast, is_dense, pack
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
-from seqsync.torch._split.backward.gradients import Grads, with_flags
+from seqsync.torch._split.backward.gradients import with_flags
 from seqsync.torch._split.backward.reducers import FsdpOptions
 from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
@@ -36,6 +37,12 @@ from seqsync.torch._split.state.large.lending import LargeCache
 from seqsync.torch._split.state.reach import Reach, is_parent, mutables_in, shown
 from seqsync.torch._split.state.saved import SavedState
 from seqsync.torch._split.state.weight_access import OwnWrites
+from seqsync.torch._split.turns.messages import (
+    Derivative,
+    ForwardMessage,
+    OwnerState,
+    SentDerivative,
+)
 from seqsync.torch._split.turns.threads import Surroundings
 from seqsync.torch._transport.memory import Download
 
@@ -44,16 +51,6 @@ Method = Callable[[Inputs], Any]  # calls the model as the script has
 _OFFLOADED_BYTES = 1 << 26  # from this size on, the copy of an argument waits in host memory
 _OF_THREADS = {"threading", "_thread", "tensorboard", "tensorboardX"}  # locks and loggers
 _NOT_SENT = (_packages.PROCESS_OBJECTS - {"torch", "numpy"}) | _OF_THREADS
-
-
-class Derivative(NamedTuple):
-    """Turns a call into one that returns gradients, for `torch.autograd.grad`."""
-
-    grads: Grads  # of its outputs
-    weights: list[int]  # the positions of those that are wanted, besides all inputs
-    inputs: int  # their number
-    create_graph: bool
-    streams: list[Any]  # the script's random states
 
 
 def pack_arguments(inputs: Inputs, device: torch.device) -> Packed:
@@ -114,6 +111,7 @@ class CallOptions(NamedTuple):
     offer: OfferTerms | None
     needs_padding: bool  # unless the script is known to read only the loss
     runs_whole: bool  # on this rank, beside the turns of others
+    only_measures: bool  # The call begins again after a forward pass.
     own_writes: OwnWrites | None  # unless the call trains nothing that each rank has a copy of
     learning: Learning | None
     changing: set[str] | None  # see `SavedState`
@@ -209,7 +207,6 @@ class Request:
         self.options = options
         self.has_gradients = torch.is_grad_enabled()
         self.has_run = False  # this rank's own forward pass has begun once
-        self.only_measures = False  # The call begins again after a forward pass.
         self.may_fill_arguments = False  # with a hook, in this rank's own backward pass
         self.inner_outputs = InnerOutputs()  # once the script has them
         self.device = runtime.device  # once, since on CPUs that takes a walk of the model
@@ -238,15 +235,15 @@ class Request:
         )
         lent = self.state.to_lend(runtime.group, self.stream_device)
         self._streams = streams.get_states(self.stream_device)
-        state = pack((self._streams, lent), "an attribute", to_send=True)
-        self._parts = [arguments, state]  # and each derivative, followed by its `Changes`
+        state = pack(OwnerState(self._streams, lent), "an attribute", to_send=True)
+        self._message = ForwardMessage(arguments, state)
         self._are_copies = False
         # These four are the script's own objects.
         self.state_tensors = state.tensors
         self.argument_tensors = arguments.tensors
         self.argument_objects = objects_of(inputs)
-        self.differentiable: list[Tensor | None] = list(_differentiable(self._parts))
-        self.differentiable_arguments = len(_differentiable([arguments]))
+        self.differentiable: list[Tensor | None] = list(self._message.differentiable())
+        self.differentiable_arguments = sum(x.requires_grad for x in arguments.tensors)
 
     def _search(self, others: Sequence[object]) -> tuple[Reach, SearchHints]:
         """Finds the state of the call, with the same large containers on all ranks. Collective."""
@@ -297,7 +294,7 @@ class Request:
 
     @property
     def is_derivative(self) -> bool:
-        return len(self._parts) > 2
+        return bool(self._message.derivatives)
 
     @property
     def has_float16(self) -> bool:
@@ -316,41 +313,45 @@ class Request:
 
     def with_derivative(self, derivative: Derivative) -> Request:
         """Returns the request for the gradients of this call."""
-        part = pack(derivative, "a gradient", to_send=True)
+        wanted = pack(derivative, "a gradient", to_send=True)
         changes = pack(self.present.find_changes(), "an attribute", to_send=True)
-        if derivative.create_graph:  # so its backward pass repeats it
-            changes = _copied(changes, _same_kind)
+        if derivative.create_graph:  # Its backward pass repeats it, after further changes.
+            changes = _copied(_same_kind, changes)
         request = copy.copy(self)
         request.inner_outputs = InnerOutputs()
         request._streams = derivative.streams
-        request._parts = [*self._parts, part, changes]
-        request.differentiable = [*self.differentiable, *_differentiable([part])]
+        derivatives = *self._message.derivatives, SentDerivative(wanted, changes)
+        request._message = self._message._replace(derivatives=derivatives)
+        grads = [x for x in wanted.tensors if x.requires_grad]
+        request.differentiable = [*self.differentiable, *grads]
         return request
 
-    def receive(self, owner: int, stand_in: StandIn) -> list[Packed]:
+    def receive(self, owner: int, stand_in: StandIn) -> ForwardMessage:
         """Returns copies of the owner's arguments, state and derivatives. Collective."""
         group = self.runtime.group
         is_own = group.rank == owner
-        arguments, *others = (part if is_own else None for part in self._parts)
-        received = [broadcast(group, owner, arguments, self.stream_device)]
-        received += [broadcast(group, owner, x, self.stream_device, stand_in) for x in others]
+
+        def send(part: Packed, stand_in: StandIn | None = None) -> Packed:
+            return broadcast(group, owner, part if is_own else None, self.stream_device, stand_in)
+
+        received = self._message.map(send, functools.partial(send, stand_in=stand_in))
         if is_own:
             self._keep_copies()
         kept = iter(self._kept)
-        references = [x or next(kept) for x in received[0].references]
-        return [received[0]._replace(references=references), *received[1:]]
+        references = [x or next(kept) for x in received.arguments.references]
+        return received._replace(arguments=received.arguments._replace(references=references))
 
-    def copy_own(self) -> list[Packed]:
+    def copy_own(self) -> ForwardMessage:
         """Returns copies of this rank's own arguments and state, without communication."""
         self._keep_copies()
-        return _copies(self._parts, _plain_copy)
+        return _copies(self._message, _plain_copy)
 
     def _keep_copies(self) -> None:
         """Copies the script's tensors once, since it may change them before a replay."""
         may_repeat = self.has_gradients or self.is_unknown  # the latter for a KV cache
         if may_repeat and not self._are_copies:
             self._are_copies = True
-            self._parts = _copies(self._parts, _offloaded_copy)
+            self._message = _copies(self._message, _offloaded_copy)
 
     def forget_script(self) -> None:
         """Lets go of the script's arguments, once the call has returned."""
@@ -365,16 +366,12 @@ def _class_named(name: str) -> object:
     return getattr(sys.modules.get(module), qualified_name, None)
 
 
-def _differentiable(parts: Sequence[Packed]) -> list[Tensor]:
-    return [x for part in parts for x in part.tensors if x.requires_grad]
+def _copies(message: ForwardMessage, copy_argument: Callable[[Tensor], Tensor]) -> ForwardMessage:
+    for_arguments = functools.partial(_copied, copy_argument)
+    return message.map(for_arguments, functools.partial(_copied, _same_kind))
 
 
-def _copies(parts: Sequence[Packed], copy_argument: Callable[[Tensor], Tensor]) -> list[Packed]:
-    arguments, *others = parts
-    return [_copied(arguments, copy_argument), *(_copied(x, _same_kind) for x in others)]
-
-
-def _copied(part: Packed, clone: Callable[[Tensor], Tensor]) -> Packed:
+def _copied(clone: Callable[[Tensor], Tensor], part: Packed) -> Packed:
     tensors = [clone(x.detach()).requires_grad_(x.requires_grad) for x in part.tensors]
     return part._replace(tensors=tensors)
 
