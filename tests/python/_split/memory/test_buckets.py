@@ -153,10 +153,12 @@ def check_lazy_buckets(folder):
     set_variable(2)
     with torch.device("cuda"):
         lazy = DistributedDataParallel(Wide(), lazy_bucket_allocation=True)
-    with_parked_gradients = added_by_a_step(lazy)
+    tokens = 64 if torch.distributed.get_rank() else 2560
+    added = added_by_a_step(lazy, tokens=tokens)
     assert "lazy_bucket_allocation" in what_compare_records()[1]
-    lazy.module.layers[0][0].weight.register_hook(lambda grad: None)  # which uses no buckets
-    assert with_parked_gradients <= added_by_a_step(lazy)
+    # The step ends with the gradients and the buckets, which the long turn must not hold.
+    gradient_bytes = sum(p.nbytes for p in lazy.parameters())
+    assert added < 2.2 * gradient_bytes, added / gradient_bytes
 
 
 @pytest.mark.thorough

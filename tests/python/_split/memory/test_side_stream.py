@@ -80,6 +80,17 @@ def with_a_hook_on_a_node(job):
     train(job, model)
 
 
+def with_a_kept_graph(job):
+    model = built_aside(job.wrap)
+    kept = model.module.last.weight.square().sum()
+    train(job, model)
+    job.log.append(kept.item())
+
+
+def with_a_static_graph(job):
+    train(job, built_aside(lambda: job.wrap(static_graph=True)))
+
+
 def with_a_weight_frozen_afterwards(job):
     model = built_aside(lambda: job.wrap(Net, find_unused_parameters=True))
     model.module.first.requires_grad_(False)
@@ -91,6 +102,11 @@ def with_a_weight_frozen_afterwards(job):
 def test_the_results_are_those_of_the_plain_run(gpus, tmp_path):
     loops = (
         *(usual, with_views_of_buckets, with_a_communication_hook),
-        *(with_a_hook_on_a_node, with_a_weight_frozen_afterwards),
+        *(
+            with_a_hook_on_a_node,
+            with_a_kept_graph,
+            with_a_static_graph,
+            with_a_weight_frozen_afterwards,
+        ),
     )
     gpus(compare_on_gpus, tmp_path, 2, cases("DDP", *loops))

@@ -19,8 +19,8 @@ class Wide(nn.Module):
         return x.square().mean()
 
 
-def added_by_a_step(model, set_to_none=True):
-    frames = torch.zeros(1, 2560, 1024, device="cuda")
+def added_by_a_step(model, set_to_none=True, tokens=2560):
+    frames = torch.zeros(1, tokens, 1024, device="cuda")
     for _ in range(3):  # DDP rebuilds its buckets in the second step
         torch.cuda.reset_peak_memory_stats()
         before = torch.cuda.memory_allocated()

@@ -903,7 +903,8 @@ def make_ddp_dynamic(ddp: Any) -> None:
     """Replaces the reducer of a static graph by one that finds the unused weights in each pass."""
     ddp.static_graph = False
     ddp.find_unused_parameters = True
-    rebuild_reducer(ddp)
+    ddp.reducer._remove_autograd_hooks()
+    _build_reducer(ddp)
 
 
 def can_rebuild_reducer(ddp: Any) -> bool:
@@ -914,18 +915,26 @@ def can_rebuild_reducer(ddp: Any) -> bool:
     return not (has_builtin_hook or steps_in_backward or finalizes_later)
 
 
-def rebuild_reducer(ddp: Any) -> None:
+def move_reducer(ddp: Any, old_stream: Any, is_old: Callable[[Any], bool]) -> None:
     """Gives `ddp` a new reducer, and its weights new autograd nodes on the current stream.
 
-    A node stays if the script has a reference to it, or a hook on it.
+    A node stays if the script has a reference to it, or a hook on it. Then all nodes stay on the
+    `old_stream`, since the reducer does not wait for a second stream.
     """
-    weights, are_sparse = ddp._build_params_for_reducer()
-    hooked = [node_of(p) for p in weights if gradient_hook_tables(p, with_node=True)]
+    weights, _ = ddp._build_params_for_reducer()
+    nodes = [node_of(p) for p in weights if gradient_hook_tables(p, with_node=True)]
     ddp.reducer._remove_autograd_hooks()
-    ddp.reducer = ddp.logger = None  # which frees the other nodes, and the buckets
+    ddp.reducer = ddp.logger = None  # That frees the other nodes, and the buckets.
+    if any(is_old(node_of(p)) for p in weights):
+        with torch.cuda.stream(old_stream):
+            nodes += map(node_of, weights)
+    _build_reducer(ddp)
+
+
+def _build_reducer(ddp: Any) -> None:
+    weights, are_sparse = ddp._build_params_for_reducer()
     names = ddp._build_debug_param_to_name_mapping(weights)
     ddp._ddp_init_helper(weights, are_sparse, names, False)
-    del hooked
     for hook, state in ddp._comm_hooks:
         torch.distributed._register_comm_hook(ddp.reducer, state, hook)  # type: ignore[attr-defined]
 

@@ -191,8 +191,8 @@ class DdpReducer(Reducer):
         self._lists_buckets = False
         self._has_marked = False
         self._mark_hooked_nodes()
-        # The weights with which DDP was built on a side stream, until its first call
-        self._built_aside = len(self.weights()) if _is_on_side_stream(ddp) else 0
+        self._side_stream = _side_stream(ddp)  # on which DDP was built, until its first call
+        self._weight_count = len(self.weights()) if self._side_stream else 0
 
     def _mark_hooked_nodes(self) -> None:
         """Marks the autograd nodes on which DDP has its hooks. Only DDP keeps them alive."""
@@ -270,7 +270,7 @@ class DdpReducer(Reducer):
         if ddp.static_graph:
             compat.make_ddp_dynamic(ddp)
             self._follow_new_reducer(ddp)
-        if self._built_aside:
+        if self._side_stream:
             self._leave_side_stream(ddp)
 
         def end_forward(original: Callable[[object], object], output: object) -> object:
@@ -309,10 +309,10 @@ class DdpReducer(Reducer):
         gradient. A turn creates and frees gradients. The allocator keeps each stream's blocks
         apart, and is late to reuse a block that two streams have used.
         """
-        count, self._built_aside = self._built_aside, 0
-        has_same_weights = count == len(self.weights()) and not self.skips_weights()
-        if has_same_weights and not _is_on_side_stream(ddp) and compat.can_rebuild_reducer(ddp):
-            compat.rebuild_reducer(ddp)
+        stream, self._side_stream = self._side_stream, None
+        has_same_weights = self._weight_count == len(self.weights()) and not self.skips_weights()
+        if has_same_weights and not _side_stream(ddp) and compat.can_rebuild_reducer(ddp):
+            compat.move_reducer(ddp, stream, lambda node: _HOOKED in node.metadata)
             self._follow_new_reducer(ddp)
             torch.cuda.empty_cache()  # The first buckets were blocks of the side stream.
 
@@ -409,11 +409,13 @@ class DdpReducer(Reducer):
         return [p for child in children for p in tree.all_parameters(child) if p.requires_grad]
 
 
-def _is_on_side_stream(ddp: Any) -> bool:
+def _side_stream(ddp: Any) -> torch.cuda.Stream | None:
+    """Returns the current stream of DDP's GPU, unless that is the default one."""
     device = getattr(ddp, "device", None)  # `replicate` sets it late
     if device is None or device.type != "cuda":
-        return False
-    return torch.cuda.current_stream(device) != torch.cuda.default_stream(device)
+        return None
+    stream = torch.cuda.current_stream(device)
+    return None if stream == torch.cuda.default_stream(device) else stream
 
 
 class DeepSpeedReducer(Reducer):
