@@ -87,6 +87,7 @@ class Measurement:
         self._spans: list[Span] = []
         self._values: dict[StorageWeakRef, Value] = {}
         self._kept: dict[StorageWeakRef, tuple[int, Span]] = {}
+        self._gathers: dict[StorageWeakRef | None, Cause] = {}  # that have made those whole
         self._created: dict[StorageWeakRef, int] = {}  # by the call, with their bytes
         self._layer = Totals()
         self._whole = WholeCall()
@@ -261,12 +262,14 @@ class Measurement:
         ends = [span.end for span in self._spans]
         attentions: dict[int, Sequence[Value]] = {}  # by the end of their span
         is_partial = False
-        for node in _nodes(outputs, range(self._start, ends[-1])):
+        nodes = list(_nodes(outputs, range(self._start, ends[-1])))
+        spans = {node: self._spans[bisect.bisect(ends, compat.node_number(node))] for node in nodes}
+        gathers = _gathers_behind(spans)
+        for node, span in spans.items():
             saved = compat.saved_by(node)
             if saved is None:
                 is_partial = True
                 continue
-            span = self._spans[bisect.bisect(ends, compat.node_number(node))]
             if saved and span.further:  # inside a checkpoint, one process keeps nothing either
                 attentions[span.end] = span.further
             # A custom function may also keep tensors as attributes of its context.
@@ -274,6 +277,8 @@ class Measurement:
             saved += [x for x in attributes if isinstance(x, Tensor)]
             for x in saved:
                 self.keep(x, span)
+                if gather := gathers.get(x.grad_fn or node):
+                    self._gathers[storage_of(x)] = gather
         further = list(itertools.chain(*attentions.values()))
         footprint = Footprint(self._totals(further), layer=self._layer)
         footprint.kept_attention = kept.extra_bytes() - self._attention_before
@@ -301,7 +306,10 @@ class Measurement:
             nbytes, span = self._kept[storage]
             value = self._values.get(storage)
             whole = value.count(value.nbytes) if value else _count_internal(nbytes, span)
-            totals.count(nbytes, whole, value.cause if value else span.cause)
+            cause = value.cause if value else span.cause
+            if cause is WHOLE:
+                cause = self._gathers.get(storage, WHOLE)
+            totals.count(nbytes, whole, cause)
         totals.in_one_process += sum(value.count(value.nbytes) for value in further)
         return totals
 
@@ -311,6 +319,20 @@ class _Measuring(threading.local):
 
 
 measuring = _Measuring()
+
+
+def _gathers_behind(spans: dict[Node, Span]) -> dict[Node, Cause]:
+    """Returns the nodes that follow from a gather with no operator on shards in between."""
+    gathers: dict[Node, Cause] = {}
+    if not any(span.cause.is_gather for span in spans.values()):
+        return gathers
+    for node in sorted(spans, key=compat.node_number):
+        cause = spans[node].cause
+        if cause is WHOLE:
+            cause = next((gathers[x] for x, _ in node.next_functions if x in gathers), WHOLE)
+        if cause.is_gather:
+            gathers[node] = cause
+    return gathers
 
 
 def _count_internal(nbytes: int, span: Span) -> float:

@@ -19,6 +19,7 @@ _HEAD_COPIES = 3  # in float32, that a trained head needs for its gradient
 class Cause(NamedTuple):
     name: str
     remedy: str
+    is_gather: bool = False
 
 
 OUTPUTS = Cause(

@@ -95,9 +95,9 @@ def _end_operator(
     if split is not None:
         cause = Cause(f"{name} at {source_line()}", _CHECKPOINT_REMEDY)
     elif split_operands:  # all of them were gathered
-        cause = Cause(f"{name} at {with_script_line(source_line())}", _GATHER_REMEDY)
+        cause = Cause(f"{name} at {with_script_line(source_line())}", _GATHER_REMEDY, True)
     else:
-        cause = _why_whole(values)
+        cause = WHOLE
     with patched(measurement, "has_results", True):
         for x in (*operands, *results):
             _record(measurement, x, cause)
@@ -110,12 +110,6 @@ def _end_operator(
         measurement.end_span(scale_of(split), cause)
     else:
         measurement.end_span(scale_of(split), cause, values, further)
-
-
-def _why_whole(operands: list[Value]) -> Cause:
-    """A result is whole because of a gather if its largest operand is."""
-    largest = max(operands, key=lambda value: value.nbytes, default=None)
-    return largest.cause if largest and largest.cause.remedy == _GATHER_REMEDY else WHOLE
 
 
 def record_outputs(outputs: Iterable[Tensor]) -> None:
