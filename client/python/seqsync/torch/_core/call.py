@@ -24,10 +24,11 @@ from torch.utils.hooks import unserializable_hook
 
 from seqsync.torch._core import out_of_memory, streams
 from seqsync.torch._core.consistency import replicas
-from seqsync.torch._core.context import Context
+from seqsync.torch._core.context import Context, checked_sizes
 from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.jobs import ZIGZAG_SEQUENCES
 from seqsync.torch._core.readings import Readings
+from seqsync.torch._core.runtime import NO_TURN, TurnOptions
 from seqsync.torch._core.step import Step
 from seqsync.torch._internals import compat
 from seqsync.torch._plan.mask import Mask, is_window
@@ -51,8 +52,9 @@ class Call:
     Its autograd graph refers to it, so it must hold no tensor of that graph.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, turn: TurnOptions = NO_TURN) -> None:
         self.context = context
+        self.turn = turn
         self.runtime = context.runtime
         self.group = self.runtime.group
         self.in_forward = True
@@ -137,20 +139,17 @@ class Call:
 
     def _begin(self, lengths: Sequence[int], masks: Sequence[Mask], placement: str) -> Planned:
         """Begins a step. Only the first of a call is counted."""
-        context = self.context
-        if context.placement != "auto":
-            placement = context.placement
+        runtime = self.runtime
+        if self.context.placement != "auto":
+            placement = self.context.placement
         elif len(lengths) > ZIGZAG_SEQUENCES:
             placement = "auto"
         with torch.inference_mode(False), torch.set_grad_enabled(self._grad_enabled):
-            if self._steps:
-                context_lengths = [0] * len(masks)
-                batch = self.runtime.jobs.describe(
-                    list(lengths), list(masks), context_lengths, placement
-                )
-                step = self.runtime.plan_step(batch)
-            else:
-                step = context.step(lengths, masks, placement=placement)
+            if not self._steps:
+                lengths = checked_sizes("lengths", lengths, 1)
+                runtime.prepare(turn=self.turn)
+            batch = runtime.jobs.describe(list(lengths), list(masks), [0] * len(masks), placement)
+            step = runtime.plan_step(batch) if self._steps else runtime.begin_step(batch)
         step.state.call_ref = weakref.ref(self)
         self._steps.append(self._exit.enter_context(step))
         return Planned(step, step.state.layout, None)

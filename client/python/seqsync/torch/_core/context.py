@@ -229,7 +229,7 @@ class Context(Settings):
             UnsupportedError: The trainable parameters of an elastic job have changed, or the step
                 is inside a non-reentrant checkpoint.
         """
-        sizes = _checked_sizes("lengths", [lengths] if isinstance(lengths, int) else lengths, 1)
+        sizes = checked_sizes("lengths", [lengths] if isinstance(lengths, int) else lengths, 1)
         masks = _mask_per_sequence(mask, len(sizes))
         contexts = [0] * len(sizes) if context_lengths is None else context_lengths
         if not len(sizes) == len(masks) == len(contexts):
@@ -245,7 +245,7 @@ class Context(Settings):
         if batch is not None:
             check_equal(runtime.group, batch, "every rank must pass the same whole batch")
 
-        context_sizes = _checked_sizes("context_lengths", contexts, 0)
+        context_sizes = checked_sizes("context_lengths", contexts, 0)
         return runtime.begin_step(runtime.jobs.describe(sizes, masks, context_sizes, placement))
 
     @contextlib.contextmanager
@@ -328,7 +328,7 @@ def _mask_per_sequence(mask: object, sequences: int) -> list[Mask]:
     return masks
 
 
-def _checked_sizes(name: str, values: Iterable[int] | Tensor, least: int) -> list[int]:
+def checked_sizes(name: str, values: Iterable[int] | Tensor, least: int) -> list[int]:
     """Returns the argument `name` as a list of token counts, each `least` or more."""
     sizes = [operator.index(value) for value in values]
     if not sizes or not all(least <= size <= TOKENS_MAX for size in sizes):

@@ -119,7 +119,7 @@ class SplitCall(Call):
     is_differentiable: Callable[[], bool] | None = None  # at present; None stands for always
 
     def __init__(self, context: Context) -> None:
-        super().__init__(context)
+        super().__init__(context, turn_options(context.runtime))
         self.operator = ""  # the name of the latest one, for messages
         self.operators = 0  # on sharded tensors, without queries of their shapes
         self.flops: Counter[str] = Counter()  # "split" and "unsplit"

@@ -20,7 +20,7 @@ from seqsync.torch._models.explain.record import RecordedCall
 from seqsync.torch._models.explain.report import how_to_explain, largest_gather
 from seqsync.torch._models.family import Family
 from seqsync.torch._models.wrap import Wrapping
-from seqsync.torch._sharded.call import SplitCall, trusted, turn_options
+from seqsync.torch._sharded.call import SplitCall, trusted
 from seqsync.torch._sharded.compiled import capture
 from seqsync.torch._sharded.interop import block, functions, xformers
 from seqsync.torch._sharded.interop.entry import entered, wrap_whole
@@ -57,7 +57,7 @@ def run(
     adapter.latest = call
     tensors = list(tensors_of(batch.inputs).values())
     device = tree.device_of(module, tensors)
-    measurement = record.measurement(module, turn_options(call.runtime).must_measure)
+    measurement = record.measurement(module, call.turn.must_measure)
     start = start or agreement.begin_prepared_call(adapter, device)
     streams_differ = "streams" in start.differing
 
