@@ -9,7 +9,7 @@
 /*
  * Between libseqsync and its daemon: messages, batches, plans and shared memory. Raising it locks
  * out every installed library; see "Changing the worker protocol" in
- * docs/development/architecture.md.
+ * docs/development/daemon.md.
  */
 #define WIRE_WORKER_PROTOCOL 20
 
