@@ -915,20 +915,24 @@ def can_rebuild_reducer(ddp: Any) -> bool:
     return not (has_builtin_hook or steps_in_backward or finalizes_later)
 
 
-def move_reducer(ddp: Any, old_stream: Any, is_old: Callable[[Any], bool]) -> None:
+def move_reducer(ddp: Any, old_stream: Any, is_old: Callable[[Any], bool]) -> bool:
     """Gives `ddp` a new reducer, and its weights new autograd nodes on the current stream.
 
     A node stays if the script has a reference to it, or a hook on it. Then all nodes stay on the
-    `old_stream`, since the reducer does not wait for a second stream.
+    `old_stream`, since the reducer does not wait for a second stream, and the result is False.
     """
     weights, _ = ddp._build_params_for_reducer()
-    nodes = [node_of(p) for p in weights if gradient_hook_tables(p, with_node=True)]
+    # The hooks of a weight itself pass to a new node, and those of its node would be lost.
+    tables = gradient_hook_tables
+    nodes = [node_of(p) for p in weights if tables(p, with_node=True) != tables(p, with_node=False)]
     ddp.reducer._remove_autograd_hooks()
     ddp.reducer = ddp.logger = None  # That frees the other nodes, and the buckets.
-    if any(is_old(node_of(p)) for p in weights):
+    stays = any(is_old(node_of(p)) for p in weights)
+    if stays:
         with torch.cuda.stream(old_stream):
             nodes += map(node_of, weights)
     _build_reducer(ddp)
+    return not stays
 
 
 def _build_reducer(ddp: Any) -> None:

@@ -154,7 +154,7 @@ def reshape(op: Op) -> object:
     if plan is None and len(x.axes) == 2:
         x = one_axis(call, x)
         plan = _cached_plan(call, x, expected.shape)
-    if plan is None:
+    if plan is None and x.placement.total > 1:  # One token is not worth a move.
         x = _split_along_kept_axis(call, x, expected.shape)
         plan = _cached_plan(call, x, expected.shape)
     if plan is None:

@@ -22,7 +22,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 
 from seqsync import _patches
 from seqsync._patching import TemporaryPatch, calling_first, patched
-from seqsync.errors import UnsupportedError
+from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.layers.module_tree import is_trainable
 from seqsync.torch._models.turn import wrappers
@@ -310,11 +310,21 @@ class DdpReducer(Reducer):
         apart, and is late to reuse a block that two streams have used.
         """
         stream, self._side_stream = self._side_stream, None
+        if _side_stream(ddp):
+            return
+        has_moved = False
         has_same_weights = self._weight_count == len(self.weights()) and not self.skips_weights()
-        if has_same_weights and not _side_stream(ddp) and compat.can_rebuild_reducer(ddp):
-            compat.move_reducer(ddp, stream, lambda node: _HOOKED in node.metadata)
+        if has_same_weights and compat.can_rebuild_reducer(ddp):
+            has_moved = compat.move_reducer(ddp, stream, lambda node: _HOOKED in node.metadata)
             self._follow_new_reducer(ddp)
             torch.cuda.empty_cache()  # The first buckets were blocks of the side stream.
+        if not has_moved:
+            warn(
+                "turns may reserve more memory than they need, since DDP was built on a side "
+                "stream and the script has used or changed its weights or its reducer before "
+                "the first call; build DDP on the default stream",
+                key="side stream",
+            )
 
     def _follow_new_reducer(self, ddp: Any) -> None:
         ddp_group.renew(ddp)
