@@ -4,6 +4,7 @@
     versions.py       the oldest and the newest tested versions
     compat.py         autograd, modules, dispatch, DDP and FSDP2
     tree.py           the modules and the weights of a model
+    profiling.py      the state of a running profiler, for another thread
     fsdp1.py          the structure and the options of FSDP1
     fsdp1_state.py    what FSDP1 keeps between a forward and a backward pass
     dynamo.py         how Dynamo captures a graph of sharded tensors

@@ -157,7 +157,7 @@ def lasting(group: Group, find: Callable[[], T]) -> T:
     while found := find():
         deadline = deadline or time.monotonic() + _SWAP_SECONDS
         may_be_swapping = _has_worker_threads() and time.monotonic() < deadline
-        if not any(flag for (flag,) in group.numbers(may_be_swapping)):
+        if not group.on_any_rank(may_be_swapping):
             break
         time.sleep(_PAUSE_SECONDS)
     return found

@@ -94,7 +94,7 @@ def _may_gradients_differ(call: SplitCall) -> bool:
     is_turn = running.turn is not None and running.turn.module is call.context.module
     if call.has_hooks or not is_turn or log is None:
         return True
-    return any(flag for (flag,) in call.group.numbers(log.has_tensor_hooks))
+    return call.group.on_any_rank(log.has_tensor_hooks)
 
 
 def _state_in_objects(inputs: Inputs) -> set[int]:

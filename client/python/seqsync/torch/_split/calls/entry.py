@@ -69,7 +69,7 @@ def generate_in_turns(
     module = wrappers.unwrap(wrapped)
 
     def method(*args: Any, **kwargs: Any) -> object:
-        with operand_log.recording(None):  # it would grow with each token
+        with operand_log.recording(None):  # The log would grow with each token.
             return split(*args, **kwargs)
 
     def enter(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
@@ -128,7 +128,8 @@ def _run_ddp(model: WatchedModel | None, call: Wrapping) -> Wrapping:
     if not (isinstance(reducer, reducers.DdpReducer) and model.is_on()) or reducer.why_never():
         return (yield from call)
     model.failures.check_no_lost_batch()
-    if phases.of_process(Phase.HOLDING):  # DDP's own collectives would come with its lock taken
+    # DDP holds its lock during its own collectives, so a release from those would be too late.
+    if phases.of_process(Phase.HOLDING):
         holding.release("another call")
     model.script_thread = threading.get_ident()
     with reducer.unarmed(), phases.new_call(model, Phase.IN_DDP):

@@ -50,9 +50,10 @@ class BackwardPass:
     def run(
         self, grads: Grads, only: list[int] | None, random_states: list[Any], is_last: bool
     ) -> BackwardResult:
-        """Runs with the owner's arguments. Only `is_last`, which lets DDP average, is each rank's.
+        """Uses the owner's `grads`, `only` and `random_states`, and this rank's `is_last`.
 
         `only` has the positions of the weights that get a gradient, if the script has named them.
+        With `is_last`, DDP may average during the pass.
         """
         turn, model, request = self._turn, self._model, self._request
         if turn.is_idle:
@@ -187,7 +188,8 @@ class BackwardPass:
         turn = self._turn
         if only is None:
             reducer = self._model.reducer
-            # Otherwise DDP averages later, since an idle rank may first need the others elsewhere.
+            # DDP averages after the pass if the owner sums the gradients. It also does if a rank
+            # is idle, since that rank may first need the others for another model.
             is_last &= turn.all_take_part and not turn.sums_on_owner
             if is_last:  # A rank that waits for the average would not join the turn's collectives.
                 is_last = turn.group.on_all_ranks(reducer.can_end_in(loss))

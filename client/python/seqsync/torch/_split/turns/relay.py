@@ -142,7 +142,7 @@ class CallInTurns:
         self._turns = [Turn(*common, owner, self.sums_on_owner, cache) for owner in plan.owners]
         if plan.whole:
             self._turns.append(WholeTurn(*common, plan, self.sums_on_owner, cache))
-        self._latest = self._turns[0]  # that has begun a pass
+        self._latest = self._turns[0]  # This turn has begun a pass last.
 
     @property
     def inner_outputs(self) -> InnerOutputs:
@@ -257,7 +257,8 @@ class CallInTurns:
         self._on_worker(BackwardPass(turn).drop_graph)
         if not self.model.has_repeated:  # A whole call may follow, which nothing would check.
             self._on_worker(self._repeat_once, turn, False)
-            self.model.has_repeated = False  # That check had no backward pass before it.
+            # This check has followed no backward pass, so a later call must make it again.
+            self.model.has_repeated = False
         self._request.runtime.dropout.other_masks = self._masks_before  # No result has those masks.
         self.state.is_measured = True
         assert self.model.adapter

@@ -112,7 +112,7 @@ class CallOptions(NamedTuple):
     needs_padding: bool  # unless the script is known to read only the loss
     runs_whole: bool  # on this rank, beside the turns of others
     only_measures: bool  # The call begins again after a forward pass.
-    own_writes: OwnWrites | None  # unless the call trains nothing that each rank has a copy of
+    own_writes: OwnWrites | None  # This is None without gradients, or with sharded weights.
     learning: Learning | None
     changing: set[str] | None  # see `SavedState`
     cache: LargeCache  # likewise

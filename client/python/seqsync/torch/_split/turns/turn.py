@@ -63,7 +63,7 @@ class Graph(NamedTuple):
 
 
 class Turn:
-    """Stands for the turn of the rank `owner`. All methods are collective."""
+    """Stands for the turn of the rank `owner`. All ranks of its group call the same methods."""
 
     is_split = True
     is_idle = False  # This rank has no part in the passes.
@@ -96,7 +96,7 @@ class Turn:
         self.peak: PeakCheck | None = None
         self.unchecked_operands: Operands | None = None
         # The first forward pass leaves these.
-        self.large: Deliveries | None = None  # its outputs
+        self.large: Deliveries | None = None  # the large outputs
         self.first_operands: Operands | None = None
         self._history: History | None = None  # of the steps before it
         self._kernels: Choices = {}  # for attention
@@ -133,7 +133,7 @@ class Turn:
                 borrowed.receive_all()
         return borrowed
 
-    # What the owner gets
+    # What the owner gets besides the outputs, which forward.py hands over
 
     def deliver(self, value: object, edits: Edits) -> Callable[[], Unpacked]:
         """Returns a function with which the owner alone can unpack `value` and `edits`."""

@@ -51,7 +51,7 @@ def _check_outliers(call: SplitCall, columns: object, row: Tensor) -> None:
     """Raises `Mismatch` unless the library has chosen the `columns` of `row` on all ranks."""
     expected = row[0].nonzero().flatten().tolist()
     is_right = isinstance(columns, Tensor) and columns.tolist() == expected
-    if not all(flag for (flag,) in call.group.numbers(is_right)):
+    if not call.group.on_all_ranks(is_right):
         raise Mismatch("this version finds its outliers in another way")
 
 
