@@ -42,7 +42,7 @@ class Observed(lightning.LightningModule):
         return torch.optim.AdamW(common.trainable(self), 1e-5)
 
     def on_fit_start(self):
-        common.log.watch(self.model)
+        common.log.watch(self)
         common.log.end_phase("load")
 
     def on_train_batch_end(self, *_):
