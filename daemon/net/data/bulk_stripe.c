@@ -22,6 +22,7 @@
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
 #include <unistd.h>
@@ -156,7 +157,9 @@ static void peer_renew(struct stripe *stripe, uint32_t node, uint64_t now_ns)
 static void peer_follow_distance(struct stripe *stripe, uint32_t node, uint64_t now_ns)
 {
     struct stripe_peer *peer = &stripe->peers[node];
-    const bool is_distant = atomic_load(&stripe->bulk->peers[node].is_distant);
+    /* On a Unix socket, only a busy machine makes a round trip long. */
+    const bool is_distant = atomic_load(&stripe->bulk->peers[node].is_distant) &&
+                            strncmp(peer->endpoint, "ipc://", 6) != 0;
 
     if (peer->is_distant == is_distant || window_under_way(&peer->window) > 0) {
         return;
