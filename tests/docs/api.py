@@ -11,8 +11,8 @@ HEAD = """# Python API
 
 This page is generated from the docstrings with `python tests/docs/api.py > docs/reference/api.md`.
 A script under [`SEQSYNC_SPLIT`](../guide/existing-trainers.md) needs none of it. Most others need
-only `parallelize` and `rank`, as the [tutorial](../guide/tutorial.md) shows.
-`Context`, `Step` and `Mask` form the [explicit API](explicit-api.md).
+only `parallelize` and `rank`, as the [tutorial](../parallelize/tutorial.md) shows.
+`Context`, `Step` and `Mask` form the [explicit API](../parallelize/explicit-api.md).
 
 *Collective* means that all ranks make the call, in the same order. Any call that communicates
 raises `seqsync.Error` if another rank fails or does not arrive in time. In the examples, `model`,

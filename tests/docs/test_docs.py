@@ -99,6 +99,8 @@ def test_commands_for_gpus_are_the_recommended_ones():
     recommended = "NCCL_LAUNCH_ORDER_IMPLICIT=1 PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True"
     launch = re.compile(r"^(SEQSYNC_SPLIT=|seqsync-compare |torchrun |#SBATCH)", re.M)
     pages = [TOP / "README.md", TOP / ".github/CONTRIBUTING.md", *TOP.glob("docs/guide/*.md")]
+    # An elastic job does not use NCCL.
+    pages += (x for x in TOP.glob("docs/parallelize/*.md") if x.name != "elastic.md")
     commands = [
         code
         for page in pages

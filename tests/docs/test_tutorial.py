@@ -1,4 +1,4 @@
-"""Follows docs/guide/tutorial.md as a reader does, and compares the output with the page.
+"""Follows docs/parallelize/tutorial.md as a reader does, and compares the output with the page.
 
 A `python` block is the whole script, and a `diff` block changes it. A `console` block has a command
 and the output of rank 0, in which "..." stands for any text. A change that causes an error is
@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 TOP = Path(__file__).resolve().parents[2]
-PAGE = TOP / "docs/guide/tutorial.md"
+PAGE = TOP / "docs/parallelize/tutorial.md"
 FENCE = re.compile(r"^```(\w+)\n(.*?)^```$", re.M | re.S)
 COMMAND = re.compile(r"\$ (?:python|torchrun --nproc-per-node (\d+)) train\.py")
 DECIMAL = re.compile(r"\d+\.\d+")

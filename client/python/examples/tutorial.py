@@ -1,4 +1,4 @@
-"""The last script of docs/guide/tutorial.md: packed documents, groups of two ranks, and FSDP2.
+"""The last script of docs/parallelize/tutorial.md: packed documents, groups of 2 ranks, FSDP2.
 
 torchrun --nproc-per-node 4 tutorial.py
 """

@@ -3,8 +3,6 @@
 Each has its lifetime, its targets and its reason. `_patching.py` explains the notation. `*` stands
 for any name, and a word such as "hooks" for entries in a table of the library. The replacements
 come from the callers, so this module imports no library until it is patched.
-
-docs/development/patches.md has this list too, and its test writes it.
 """
 
 from __future__ import annotations

@@ -248,7 +248,7 @@ def test_misuse_raises_and_the_context_recovers(ranks):
 
 
 def guide():
-    text = (Path(__file__).parents[3] / "docs" / "reference/explicit-api.md").read_text()
+    text = (Path(__file__).parents[3] / "docs" / "parallelize/explicit-api.md").read_text()
     (code,) = (
         block for block in re.findall(r"```python\n(.*?)```", text, re.S) if "class" in block
     )

@@ -1,4 +1,4 @@
-"""The scripts of docs/guide/restarting.md end with the weights of an undisturbed run."""
+"""The scripts of docs/parallelize/restarting.md end with the weights of an undisturbed run."""
 
 import contextlib
 import importlib

@@ -1,4 +1,4 @@
-"""The model and the data of the scripts that docs/guide/restarting.md quotes."""
+"""The model and the data of the scripts that docs/parallelize/restarting.md quotes."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""seqsync in training frameworks. See docs/reference/integrations.md.
+"""seqsync in training frameworks. See docs/parallelize/integrations.md.
 
 The package `split` has a framework train in turns, and leaves its counts alone. The other modules
 use only the public API of `seqsync.torch`, and make a group of ranks that share a batch look like

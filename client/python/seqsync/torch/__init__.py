@@ -1,4 +1,4 @@
-"""Context-parallel training of PyTorch models. See `parallelize` and docs/guide/tutorial.md."""
+"""Context-parallel training of PyTorch models. See docs/parallelize/tutorial.md."""
 
 from seqsync.torch import _released
 from seqsync.torch import backend as backend  # registers "seqsync" with torch.distributed

@@ -1,4 +1,4 @@
-"""The torch.distributed backend "seqsync". See docs/reference/torch-distributed.md."""
+"""The torch.distributed backend "seqsync". See docs/parallelize/torch-distributed.md."""
 
 # The methods of the base class have overloads that c10d does not call.
 # mypy: disable-error-code="override, assignment"

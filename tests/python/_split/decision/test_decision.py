@@ -1,12 +1,7 @@
-"""The decision between a whole call and a turn, as tables of facts. No rank runs here.
-
-`python -m _split.decision.test_decision`, in tests/python, writes the manual's table of reasons.
-"""
+"""The decision between a whole call and a turn, as tables of facts. No rank runs here."""
 
 import ast
 import math
-import re
-from pathlib import Path
 
 import pytest
 from support.sources import SOURCES
@@ -19,8 +14,6 @@ from seqsync.torch._split.decision.joining import Callee, Offer, Place, Training
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.prediction.ahead import Ahead
 
-PAGE = Path(__file__).parents[4] / "docs/reference/turns.md"
-TABLE = re.compile(r"(?<=\| if \| the call \|\n\|---\|---\|\n)(\|.*\n)*")
 IN_TRAINER = Place(in_trainer=True)
 REENTRANT = Place(in_reentrant_checkpoint=True)
 IN_EVAL_MODE = TrainingFacts(in_eval_mode=True)
@@ -285,34 +278,3 @@ def test_the_folder_imports_nothing_that_has_effects():
             if isinstance(node, ast.Import | ast.ImportFrom):
                 name = getattr(node, "module", node.names[0].name)
                 assert name in allowed or "._split.decision." in name, module
-
-
-HEADINGS = {
-    Reason.TURNED_OFF: "Any call",
-    Reason.ONLY_TRAINING: "A call that is to be offered",
-    Reason.ALONE: "When the other ranks answer",
-    Reason.REQUIRED: "This rank's batch",
-    Reason.NO_LONG_INPUT: "The batches of all ranks",
-    Reason.COLLECTIVE: "When a turn begins",
-}
-
-
-def rows():
-    for reason in Reason:
-        if reason in HEADINGS:
-            yield f"| **{HEADINGS[reason]}** | |\n"
-        text = reason.value.meaning or reason.value.text
-        yield f"| {re.sub(r'SEQSYNC_[A-Z_]+(=[a-z0-9]+)?', code, text)} | {reason.route.value} |\n"
-
-
-def code(match):
-    return f"`{match[0]}`"
-
-
-def test_the_manual_lists_each_reason():
-    assert TABLE.search(PAGE.read_text())[0] == "".join(rows())
-    assert "{}" not in "".join(rows())
-
-
-if __name__ == "__main__":
-    PAGE.write_text(TABLE.sub("".join(rows()), PAGE.read_text()))

@@ -1,13 +1,9 @@
-"""The registry has every patch of a process, and the manual has the registry.
-
-To write that page's table again, run this in tests/python: python -m _split.patches.test_patches
-"""
+"""The registry has every patch of a process."""
 
 import contextlib
 import functools
 import io
 import os
-import re
 import sys
 import threading
 import types
@@ -23,26 +19,6 @@ from support.split.variable import set_variable
 import seqsync
 from seqsync import _extensions, _patches
 from seqsync._patching import around, registry
-
-PAGE = Path(__file__).parents[4] / "docs/development/patches.md"
-HEADER = "| in force | targets | reason |\n|---|---|---|\n"
-
-
-def page_with_table():
-    lifetimes = [patch.lifetime for patch in registry]
-    rows = []
-    previous = None
-    for patch in sorted(registry, key=lambda x: lifetimes.index(x.lifetime)):
-        lifetime = "" if patch.lifetime == previous else patch.lifetime
-        previous = patch.lifetime
-        targets = ", ".join(f"`{word}`" for word in patch.text_of_targets.split())
-        rows.append(f"| {lifetime} | {targets} | {patch.reason} |\n")
-    start, end = re.split(re.escape(HEADER) + r"(?:\|.*\n)*", PAGE.read_text())
-    return "".join([start, HEADER, *rows, end])
-
-
-def test_the_manual_has_the_registry():
-    assert PAGE.read_text() == page_with_table(), __doc__
 
 
 def layers_of(value):
@@ -156,7 +132,3 @@ def with_frameworks(folder):
 @pytest.mark.prerelease
 def test_so_it_does_with_frameworks_threads_and_tiles(launch, with_deepspeed, tmp_path):
     launch(with_frameworks, tmp_path)
-
-
-if __name__ == "__main__":
-    PAGE.write_text(page_with_table())

@@ -1,4 +1,4 @@
-"""Lists the reasons for the route of a call. A test writes the manual's table from this list."""
+"""Lists the reasons for the route of a call. Logs, warnings and errors print their texts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ class _Entry(NamedTuple):
     text: str  # It follows "since", and {} stands for a detail.
     warns: bool = False  # if the call trains, or is too long to fit
     remedy: str = "Remove that cause, or give this call shorter samples."  # if memory runs out
-    meaning: str = ""  # for the manual, if the text says too little
 
 
 _LOWER_LIMIT = "Set SEQSYNC_SPLIT_ABOVE below the tokens of this batch, or to 0."
@@ -41,7 +40,7 @@ class Reason(enum.Enum):
     IN_TRANSFORM = _Entry(
         WHOLE, "it is inside a forward-mode derivative or a transform of torch.func", True
     )
-    WRAPPER = _Entry(WHOLE, "{}", True, meaning="its wrapper has an option that rules out turns")
+    WRAPPER = _Entry(WHOLE, "{}", True)
     NO_GRADIENTS = _Entry(OFFER, "it has no gradients, as in validation")
     NO_WRAPPER = _Entry(OFFER, "its model is in no wrapper, or it is a single layer")
     IN_BACKWARD = _Entry(OFFER, "the backward pass makes it")
@@ -54,7 +53,6 @@ class Reason(enum.Enum):
         WHOLE,
         "it is checkpointed as a whole; checkpoint its layers",
         True,
-        meaning="it is checkpointed as a whole",
     )
     TRAINS = _Entry(MEET, "it trains a wrapped model")
     HAS_TRAINED = _Entry(MEET, "an earlier call like it has had a backward pass")
@@ -72,9 +70,8 @@ class Reason(enum.Enum):
         "by default only training calls are split if the weights or gradients are sharded; if this "
         "call needs too much memory and all ranks make it, set SEQSYNC_SPLIT_CALLS=all",
         True,
-        meaning="its weights or gradients are sharded, without SEQSYNC_SPLIT_CALLS=all",
     )
-    NO_JOB = _Entry(WHOLE, "{}", True, meaning="the model's job could not start")
+    NO_JOB = _Entry(WHOLE, "{}", True, "Remove the cause of that failure.")
     MAY_BE_LONG = _Entry(OFFER, "it may be long on some rank")
 
     # The other ranks' answer
@@ -83,7 +80,6 @@ class Reason(enum.Enum):
         "other ranks do not make the call at {}",
         True,
         _ON_ALL_RANKS,
-        meaning="other ranks do not make it",
     )
     JOINED = _Entry(WHOLE, "some ranks wait in DDP's join", True)
     OTHER_WEIGHTS = _Entry(WHOLE, "the ranks have different weights in it", True)
@@ -94,7 +90,6 @@ class Reason(enum.Enum):
         WHOLE,
         "splitting it is expected to copy more memory than it saves: its argument {}. "
         "SEQSYNC_SPLIT_ABOVE=0 splits it anyway",
-        meaning="a turn would copy more of its arguments than it saves",
     )
     BELOW_LIMIT = _Entry(
         WHOLE, "its batch counts as short by SEQSYNC_SPLIT_ABOVE", remedy=_LOWER_LIMIT
@@ -144,13 +139,11 @@ class Reason(enum.Enum):
         "the collective at {} needs the batches of all ranks at once; if the model has its own "
         "sequence parallelism, turn that off",
         True,
-        meaning="its code has a collective",
     )
     UNSUPPORTED = _Entry(
         LAYERS,
         "{}",
         True,
-        meaning="it has an argument that cannot be sent, a SyncBatchNorm, a lazy layer or a log",
     )
     NEVER_AVERAGED = _Entry(
         WHOLE,
@@ -158,7 +151,6 @@ class Reason(enum.Enum):
         "SEQSYNC_SPLIT needs a data-parallel script; one for a single GPU needs "
         "seqsync.torch.parallelize",
         True,
-        meaning="the script does not average its gradients",
     )
     NO_LONGER_AVERAGED = _Entry(
         WHOLE,
@@ -167,18 +159,14 @@ class Reason(enum.Enum):
         "after it was built, as by enable_model_cpu_offload. Wrap the model in DDP again after "
         "that",
         True,
-        meaning="DDP skips weights that were moved, cast or unfrozen",
     )
     BYPASSES_DDP = _Entry(
         WHOLE,
         "it bypasses DDP, which then averages no gradients, also without seqsync. The ranks' "
         "weights now diverge. Call the DDP wrapper in the place of its .module",
         True,
-        meaning="it bypasses DDP, and the ranks' weights have diverged",
     )
-    TURN_FAILED = _Entry(
-        WHOLE, "its turn has failed: {}", True, meaning="it was offered, and its turn has failed"
-    )
+    TURN_FAILED = _Entry(WHOLE, "its turn has failed: {}", True)
     SHORT_OF_MEMORY = _Entry(WHOLE, "its turn was short of memory", True)
 
     @property
