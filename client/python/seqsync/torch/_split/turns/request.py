@@ -14,12 +14,14 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils.spectral_norm import SpectralNorm
+from torch.nn.utils.weight_norm import WeightNorm
 
 from seqsync import _packages
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.runtime import Runtime
-from seqsync.torch._internals import tree
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.sending import contents, own_device, snapshot
 from seqsync.torch._models.sending.packing import Packed, StandIn, broadcast, is_dense, pack
@@ -244,6 +246,8 @@ class Request:
         self.argument_objects = objects_of(inputs)
         self.differentiable: list[Tensor | None] = list(self._message.differentiable())
         self.differentiable_arguments = sum(x.requires_grad for x in arguments.tensors)
+        if len(self.differentiable) > self.differentiable_arguments:
+            self._message = ForwardMessage(arguments, _with_lazy_norms(state, reach.modules))
 
     def _search(self, others: Sequence[object]) -> tuple[Reach, SearchHints]:
         """Finds the state of the call, with the same large containers on all ranks. Collective."""
@@ -364,6 +368,29 @@ class Request:
 def _class_named(name: str) -> object:
     module, _, qualified_name = name.partition(":")
     return getattr(sys.modules.get(module), qualified_name, None)
+
+
+def _with_lazy_norms(state: Packed, modules: Iterable[nn.Module]) -> Packed:
+    """Sends the results of `weight_norm` and `spectral_norm` only if a pass reads them.
+
+    Their hooks leave them in attributes, and compute new ones before the next use. A turn would
+    otherwise hold three more copies of all such weights.
+    """
+    normalized = {
+        id(vars(module).get(hook.name))
+        for module in modules
+        for hook in compat.hook_tables(module)["forward_pre"].values()
+        if type(hook) in (WeightNorm, SpectralNorm)
+    }
+
+    def to_send(x: Tensor) -> Tensor:
+        if not (id(x) in normalized and type(x) is Tensor and x.grad_fn and x.is_contiguous()):
+            return x
+        source = lazy.Computed(x.detach().to)
+        geometry = torch.empty_like(x, device="meta")
+        return lazy.LazyTensor.of(source, geometry, x.device).requires_grad_()
+
+    return state._replace(tensors=list(map(to_send, state.tensors)))
 
 
 def _copies(message: ForwardMessage, copy_argument: Callable[[Tensor], Tensor]) -> ForwardMessage:
