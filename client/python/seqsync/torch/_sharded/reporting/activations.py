@@ -259,11 +259,9 @@ class Measurement:
     def finish(self, outputs: Iterable[Tensor]) -> Footprint:
         """Counts what the graph of `outputs` keeps."""
         self.end_span()
-        ends = [span.end for span in self._spans]
         attentions: dict[int, Sequence[Value]] = {}  # by the end of their span
         is_partial = False
-        nodes = list(_nodes(outputs, range(self._start, ends[-1])))
-        spans = {node: self._spans[bisect.bisect(ends, compat.node_number(node))] for node in nodes}
+        spans = self._spans_of_nodes(outputs)
         gathers = _gathers_behind(spans)
         for node, span in spans.items():
             saved = compat.saved_by(node)
@@ -272,13 +270,7 @@ class Measurement:
                 continue
             if saved and span.further:  # inside a checkpoint, one process keeps nothing either
                 attentions[span.end] = span.further
-            # A custom function may also keep tensors as attributes of its context.
-            attributes = compat.tree_leaves(getattr(node, "__dict__", {}))
-            saved += [x for x in attributes if isinstance(x, Tensor)]
-            for x in saved:
-                self.keep(x, span)
-                if gather := gathers.get(x.grad_fn or node):
-                    self._gathers[storage_of(x)] = gather
+            self._keep_for(node, saved, span, gathers)
         further = list(itertools.chain(*attentions.values()))
         footprint = Footprint(self._totals(further), layer=self._layer)
         footprint.kept_attention = kept.extra_bytes() - self._attention_before
@@ -298,6 +290,21 @@ class Measurement:
         footprint.whole = dataclasses.replace(self._whole, saved_attentions=len(attentions))
         footprint.whole.kept = (footprint.saved + footprint.other).in_one_process - sum(freed)
         return footprint
+
+    def _spans_of_nodes(self, outputs: Iterable[Tensor]) -> dict[Node, Span]:
+        ends = [span.end for span in self._spans]
+        nodes = _nodes(outputs, range(self._start, ends[-1]))
+        return {x: self._spans[bisect.bisect(ends, compat.node_number(x))] for x in nodes}
+
+    def _keep_for(
+        self, node: Node, saved: list[Tensor], span: Span, gathers: dict[Node, Cause]
+    ) -> None:
+        # A custom function may also keep tensors as attributes of its context.
+        attributes = compat.tree_leaves(getattr(node, "__dict__", {}))
+        for x in (*saved, *(x for x in attributes if isinstance(x, Tensor))):
+            self.keep(x, span)
+            if gather := gathers.get(x.grad_fn or node):
+                self._gathers[storage_of(x)] = gather
 
     def _totals(self, further: list[Value]) -> Totals:
         totals = Totals()

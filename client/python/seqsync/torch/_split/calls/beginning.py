@@ -27,6 +27,7 @@ from seqsync.torch._split.decision.agreement import Summary
 from seqsync.torch._split.decision.fitting import Fit
 from seqsync.torch._split.decision.reasons import Reason, Why
 from seqsync.torch._split.model import watched
+from seqsync.torch._split.model.failures import Retry
 from seqsync.torch._split.model.meetings import Meeting
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.phases import CallState, Phase
@@ -140,7 +141,17 @@ class Beginning:
         # Some call takes a turn, so each rank saves its own for the group.
         if training.steps and not any(x.is_unmeasured or x.is_tight for x in summaries):
             model.short_calls.has_needed_turn |= self._has_gradients
-        saved = self._save(inputs, arguments, plan)
+        return self._in_turns(self._save(inputs, arguments, plan), plan, summaries, retry)
+
+    def _in_turns(
+        self,
+        saved: request.Request,
+        plan: TurnPlan,
+        summaries: Sequence[Summary],
+        retry: Retry | None,
+    ) -> CallInTurns:
+        """Checks the saved call, and chooses between a relay and a replay."""
+        state, model = self._state, self._model
         self._check_weights(saved)
         self._check_averaged(saved, summaries)
         if not retry:  # The other groups have made this check in the first attempt, and gone on.
