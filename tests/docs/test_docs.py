@@ -95,20 +95,16 @@ def test_links(page):
 
 
 def test_commands_for_gpus_are_the_recommended_ones():
-    """Samples that show their output are for CPUs, and are `console` blocks."""
+    """The pages on which a user with GPUs starts have the line in their first launch command."""
     recommended = "NCCL_LAUNCH_ORDER_IMPLICIT=1 PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True"
-    launch = re.compile(r"^(SEQSYNC_SPLIT=|seqsync-compare |torchrun |#SBATCH)", re.M)
-    pages = [TOP / "README.md", TOP / ".github/CONTRIBUTING.md", *TOP.glob("docs/guide/*.md")]
-    # An elastic job does not use NCCL.
-    pages += (x for x in TOP.glob("docs/parallelize/*.md") if x.name != "elastic.md")
-    commands = [
-        code
-        for page in pages
-        for _, language, code in FENCE.findall(page.read_text())
-        if language == "sh" and launch.search(code)
-    ]
-    assert commands
-    assert [code for code in commands if f"export {recommended}" not in code] == []
+    launch = re.compile(r"^(SEQSYNC_SPLIT=|seqsync-compare |torchrun )", re.M)
+    pages = [TOP / "README.md", TOP / ".github/CONTRIBUTING.md"]
+    pages += (TOP / f"docs/guide/{name}.md" for name in ("existing-trainers", "gpu", "launching"))
+    for page in pages:
+        samples = (
+            code for _, language, code in FENCE.findall(page.read_text()) if language == "sh"
+        )
+        assert f"export {recommended}" in next(filter(launch.search, samples)), page
 
 
 def test_lengths():

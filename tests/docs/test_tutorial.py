@@ -1,8 +1,7 @@
 """Follows docs/parallelize/tutorial.md as a reader does, and compares the output with the page.
 
 A `python` block is the whole script, and a `diff` block changes it. A `console` block has a command
-and the output of rank 0, in which "..." stands for any text. A change that causes an error is
-undone.
+and the output of rank 0, in which "..." stands for any text.
 """
 
 import ast
@@ -29,10 +28,6 @@ class Launch:
     ranks: int
     output: str
 
-    @property
-    def fails(self) -> bool:
-        return "Error: " in self.output
-
 
 def patched(script: str, diff: str) -> str:
     for hunk in diff.split(" ...\n"):
@@ -46,7 +41,6 @@ def patched(script: str, diff: str) -> str:
 
 def launches() -> Iterator[Launch]:
     script = ""
-    last_working = ""
     for language, block in FENCE.findall(PAGE.read_text()):
         if language == "python":
             script = block
@@ -54,11 +48,7 @@ def launches() -> Iterator[Launch]:
             script = patched(script, block)
         else:
             command, _, output = block.partition("\n")
-            launch = Launch(script, int(COMMAND.fullmatch(command)[1] or 1), output)
-            yield launch
-            if launch.fails:
-                script = last_working
-            last_working = script
+            yield Launch(script, int(COMMAND.fullmatch(command)[1] or 1), output)
 
 
 def assert_shows(shown: str, printed: str) -> None:
@@ -102,8 +92,8 @@ def follow_the_page(folder: Path) -> None:
         statuses = run_ranks(script, launch.ranks, capture=True)
         output = GLOO_GREETING.sub("", script.with_name("0.out").read_text())
         errors = script.with_name("0.err").read_text()
-        assert set(statuses) == {1 if launch.fails else 0}, errors
-        assert_shows(launch.output, errors if launch.fails else output)
+        assert set(statuses) == {0}, errors
+        assert_shows(launch.output, output)
         assert "SeqsyncWarning" not in errors, errors
         saved.extend(script.parent.glob("model.pt"))
 
