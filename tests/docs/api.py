@@ -16,10 +16,13 @@ only `parallelize` and `rank`, as the [tutorial](../parallelize/tutorial.md) sho
 
 *Collective* means that all ranks make the call, in the same order. Any call that communicates
 raises `seqsync.Error` if another rank fails or does not arrive in time. In the examples, `model`,
-`optimizer`, `dataset` and `loader` are those of your script.
+`optimizer`, `dataset` and `loader` are those of your script. Where this page does not list the
+arguments, results and errors, Python's `help()` does, as in `help(seqsync.torch.verify)`.
 """
 LISTS = {"Args": "Arguments", "Raises": "Raises", "Attributes": "Attributes"}
 EXPLICIT_API = seqsync.torch.Context, seqsync.torch.Step, seqsync.torch.Mask
+# Other pages refer to the arguments or results of these. For the rest, `help()` has them.
+IN_FULL = "parallelize", "explain", "register_rule", "Speeds"
 
 
 def entries():
@@ -87,7 +90,7 @@ def signature(name, value):
 
 def summary(cls):
     """Lists the members of a class, each with the first line of its docstring."""
-    lines = [f"`help(seqsync.torch.{cls.__name__})` has the arguments, results and errors.\n"]
+    lines = []
     for _, name, value in entries():
         if name.startswith(f"{cls.__name__}."):
             first_line = inspect.getdoc(value).splitlines()[0]
@@ -108,6 +111,7 @@ def render():
         text, titled = sections(value)
         if value in EXPLICIT_API:
             text += f"\n\n{summary(value)}"
+        if name.removeprefix("seqsync.torch.") not in IN_FULL:
             titled = {title: body for title, body in titled.items() if title == "Example"}
         parts.append(text)
         for title, body in titled.items():
