@@ -73,8 +73,8 @@ def _schedulers_for_processes() -> list[LRScheduler]:
     Nothing records an earlier read of that value, so this goes by the names in the callers' code.
     A wrong yes is an error with a remedy. With DeepSpeed and a scheduler of PyTorch, it is only a
     warning, and the schedule runs `cp_size` times too fast. Nothing catches a wrong no, as after a
-    read in a function that has returned, or after `gc.freeze()`. docs/reference/differences.md
-    lists such early reads.
+    read in a function that has returned, or after `gc.freeze()`. docs/parallelize/integrations.md
+    warns of such early reads.
     """
     callers = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
     scripts = (x for x in callers if not str(x.f_globals.get("__name__")).startswith("seqsync."))
