@@ -83,6 +83,8 @@ def borrowed(number: int) -> Iterator[Session]:
     while (run := _run) and run.number == number:
         if run.session.lock.acquire(timeout=_LOCK_SECONDS):
             try:
+                if run.session.closed:  # Its memory may be gone before the run's thread notices.
+                    break
                 if run.number == number:
                     yield run.session
                     return

@@ -292,3 +292,22 @@ def test_no_rank_waits_for_one_that_has_ended_in_a_sum(tmp_path):
         [*command, script], env=variables, capture_output=True, text=True, timeout=DEADLINE
     )
     assert "the sum has failed" in done.stdout, done.stderr
+
+
+def test_the_buffer_of_a_closed_session_is_not_freed_again(ranks, tmp_path):
+    """The thread of the sums may free its buffer after the script has ended the job."""
+
+    def main():
+        gloo(tmp_path)
+        set_variable(2)
+        run(usual, "DDP")
+        job, buffer = _run_job.usable_job(2), daemon_sum.SharedBuffer()
+        buffer.reserve(job, 4096)
+        dist.barrier()
+        with _run_job._run.session.lock:  # so the run's thread cannot notice the end first
+            _run_job._run.session.close()
+            with pytest.raises(seqsync.Error, match="job has ended"), _run_job.borrowed(job):
+                pass
+            buffer.free()
+
+    ranks(main)
