@@ -287,6 +287,7 @@ def test_a_job_between_nodes_fails_when_one_rank_has_all_sums(ranks, tmp_path):
         run(usual, "DDP")
         with failing_at(3, fail):
             assert summed_share(torch.float32) == 1
+        dist.barrier()  # Rank 0 serves the store, from which rank 1 may still be reading.
 
     ranks(main, nodes=2)
 
