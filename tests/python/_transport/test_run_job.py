@@ -17,13 +17,14 @@ import torch.distributed as dist
 from support.processes import DEADLINE, until
 from support.split.jobs import Job, assert_same, error, run
 from support.split.restarts import Service, meet
-from support.split.sums import compare_sums, summed_share, usual
+from support.split.sums import Product, compare_sums, summed_share, usual
 from support.split.variable import set_variable
 
 import seqsync
 from seqsync import _c, _run_job, _session
 from seqsync._holds import gate
 from seqsync._library import NATIVE
+from seqsync.torch._transport import daemon_sum
 
 pytestmark = pytest.mark.slow
 prerelease = pytest.mark.prerelease
@@ -266,7 +267,9 @@ def test_the_job_is_opened_again_after_a_full_quota(launch, tmp_path):
             reconnect = session.reconnect
             may_open = threading.Event()
             with mock.patch.object(session, "reconnect", lambda: may_open.wait() and reconnect()):
-                with contextlib.closing(fill_quota(3200 << 10)):
+                # The rank gets its buffer, but the daemon no memory for the other node's chunks.
+                buffer_bytes = daemon_sum.bytes_in_flight(Product(torch.float32).weight)
+                with contextlib.closing(fill_quota(buffer_bytes + (128 << 10))):
                     assert summed_share(torch.float32) < 1
                 until(lambda: not _run_job.usable_job(2), "the failure")
                 step()
