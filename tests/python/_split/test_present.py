@@ -66,6 +66,11 @@ def test_drawn_changes(launch, workers, size, count):
     launch(compare, size, drawn(seeds_from(100 * count, count), WRAPPERS), workers=workers)
 
 
+def test_a_hook_in_a_dropped_graph_draws_no_warning(launch):
+    """The second call drops the first graph, before the ranks have the owner's large tensor."""
+    launch(compare, 2, [("DDP", present.Changing(["large tensor"], "hook", ["second call"] * 2))])
+
+
 @prerelease
 def test_drawn_changes_in_two_groups(launch):
     launch(compare, 2, drawn(seeds_from(0, 4), WRAPPERS), workers=4)

@@ -83,6 +83,7 @@ class RunningTurn(NamedTuple):
     may_observe_logits: bool  # the model may ask for their gradient after it has used them
     runtime: Runtime  # of the called model, for which alone the options hold
     options: TurnOptions
+    is_discarded: bool = False  # it is a backward pass with zeros, which only runs the hooks
 
 
 class _Running(threading.local):

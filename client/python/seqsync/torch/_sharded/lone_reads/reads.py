@@ -105,7 +105,9 @@ class Reads(Handshakes):
                 if _is_unanimous(self._handshake(Intent.USE, digest, request)):
                     return True
                 _apply_pending()
-        self._warn_of_gather(operands[0])
+        # A discarded pass may lack the owner's values, which is no fault of the script.
+        if not (running.turn and running.turn.is_discarded):
+            self._warn_of_gather(operands[0])
         return False
 
     def agree_on_hook(self, x: Sharded) -> bool:

@@ -123,10 +123,12 @@ class BackwardPass:
         return graph
 
     @contextlib.contextmanager
-    def _running(self, dtype: torch.dtype | None = None) -> Iterator[None]:
+    def _running(
+        self, dtype: torch.dtype | None = None, is_discarded: bool = False
+    ) -> Iterator[None]:
         surroundings = self._request.surroundings
         with (
-            self._turn.running(Phase.BACKWARD),
+            self._turn.running(Phase.BACKWARD, is_discarded),
             surroundings.kernels(),
             default_dtype(dtype or surroundings.dtype),
         ):
@@ -236,7 +238,7 @@ class BackwardPass:
         runs_backward &= self._request.has_gradients
         if runs_backward and graph.outputs.handles and not model.communicates:
             with (
-                self._running(),
+                self._running(is_discarded=True),
                 uncounted(),
                 writes.muted(),
                 graph.watched.preserved(),

@@ -166,7 +166,7 @@ class Turn:
     # What surrounds a pass
 
     @contextlib.contextmanager
-    def running(self, phase: Phase) -> Iterator[None]:
+    def running(self, phase: Phase, is_discarded: bool = False) -> Iterator[None]:
         """Surrounds either pass."""
         request = self.request
         model = self.model
@@ -181,6 +181,7 @@ class Turn:
             may_observe_logits=request.hints.may_observe_logits,
             runtime=request.runtime,
             options=TurnOptions(unused=request.weights.unused),
+            is_discarded=is_discarded,
         )
         self._put_weights_in_place()
         with contextlib.ExitStack() as stack:
