@@ -18,6 +18,7 @@ from support.split.variable import set_variable
 from torch import nn
 
 import seqsync
+from seqsync import _session, _waits
 from seqsync.torch._internals import tree
 from seqsync.torch._split.backward import sum_queue
 
@@ -25,6 +26,19 @@ pytestmark = [pytest.mark.slow, pytest.mark.oldest]
 
 PACKAGE = os.path.dirname(seqsync.__file__)
 POLLING_THREADS = "seqsync-", "seqsync offers"
+# These run while a rank waits for another, so their number depends on how late that rank is.
+POLLING_CALLS = {
+    function.__code__
+    for function in (
+        _session.Session._watch,
+        _waits.Ledger.need_of_call,
+        _waits.note_wait,
+        _waits.Wait.__init__,
+        _waits.Wait._is_stale.fget,
+        _waits.Wait.tick,
+        _waits.Wait.end,
+    )
+}
 SHORT, LONG = 40, 200  # tokens
 # For a step on 2 ranks: its walks, its calls with 2 layers, and those for each further layer.
 BOUNDS = {
@@ -69,7 +83,9 @@ def count_call(frame, event, _):
     """A name in brackets is that of a comprehension, which has no frame since Python 3.12."""
     code = frame.f_code
     if code.co_filename.startswith(PACKAGE) and not code.co_name.startswith("<"):
-        COUNTS["calls"] += not threading.current_thread().name.startswith(POLLING_THREADS)
+        thread = threading.current_thread()
+        is_polling = code in POLLING_CALLS or thread.name.startswith(POLLING_THREADS)
+        COUNTS["calls"] += not is_polling
 
 
 def step(job, model, tokens):
@@ -77,11 +93,11 @@ def step(job, model, tokens):
 
 
 def counts_of_step(job, model, tokens):
-    """Returns the least of three steps, since a slow rank may cause a replay or a longer wait."""
+    """Returns the least of five steps, since some compare weights or repeat a forward pass."""
     step(job, model, tokens)
     steps = []
     sys.settrace(count_call)
-    for _ in range(3):
+    for _ in range(5):
         COUNTS.clear()
         step(job, model, tokens)
         steps.append((COUNTS["walks"], COUNTS["calls"]))
