@@ -87,6 +87,16 @@ def run(name):
             f"{title}, Trainer over the plain run", in_trainer / before, "ratio", target
         )
         yield exact_row(f"{title}, another loop over that", in_own_loop / before, "ratio")
+    for longest in sorted({longest for longest, _ in TARGETS}):
+        ratio = _ratio_if_both_meet(_draw(longest), routes[0][longest, 1], without, with_auto)
+        title = f"{name}: documents up to {longest // K}k, a loop that meets at every call anyway"
+        yield exact_row(title, ratio, "ratio")
+
+
+def _ratio_if_both_meet(batches, routes, without, with_auto):
+    """TRL's trainers gather metrics in each micro-batch, so their plain run meets there too."""
+    before = _seconds(batches, [None] * len(batches), 1, without)
+    return _seconds(batches, routes, 1, with_auto) / before
 
 
 def _draw(longest):
@@ -142,7 +152,7 @@ def _routes(model, batches, accumulation):
                 continue
             summaries = list(map(functools.partial(_summary, model), aheads, of_ranks))
             skips = agreement.meetings_to_skip(summaries)
-            yield beginning._ranks_of_calls(model, model.module, summaries)
+            yield beginning.ranks_of_calls(model, model.module, summaries, has_gradients=True)
 
 
 def _inputs(tokens):

@@ -311,22 +311,9 @@ class Beginning:
         return reason is None
 
     def _plan(self, summaries: Sequence[Summary]) -> TurnPlan:
-        """Orders the calls of this rank's group. If there is a choice, the daemon makes it."""
+        """Orders the calls of this rank's group."""
         model, module = self._model, self._module
-        call = agreement.CommonCall(
-            group_size=model.runtime.group.size,
-            has_gradients=self._has_gradients,
-            has_had_turns=module in model.changing,
-            has_sharded_experts=model.gathers and bool(experts.layers_of(module)),
-        )
-        # This list says on how many ranks each rank's call is to run.
-        of_all = agreement.ranks_without_daemon(summaries, call)
-        if not of_all:
-            planner = model.short_calls.planner()
-            of_all = planner.plan(*agreement.first_question(summaries, call))
-            if question := agreement.second_question(summaries, call, of_all):
-                of_all = planner.plan(*question)
-
+        of_all = ranks_of_calls(model, module, summaries, self._has_gradients)
         size = max(of_all) if max(of_all) > 1 else model.runtime.group.size
         ranks = model.meetings.own_group(of_all, size)
         in_group = model.meetings.own_group(summaries, size)
@@ -420,3 +407,21 @@ class Beginning:
         if has_conflict:
             name = shown(path) if path else "a container on another rank"
             raise ObstacleError(Reason.UNSUPPORTED, f"both the model and another thread use {name}")
+
+
+def ranks_of_calls(
+    model: WatchedModel, module: nn.Module, summaries: Sequence[Summary], has_gradients: bool
+) -> list[int]:
+    """Returns on how many ranks each call is to run, and asks the daemon if there is a choice."""
+    call = agreement.CommonCall(
+        group_size=model.runtime.group.size,
+        has_gradients=has_gradients,
+        has_had_turns=module in model.changing,
+        has_sharded_experts=model.gathers and bool(experts.layers_of(module)),
+    )
+    if ranks := agreement.ranks_without_daemon(summaries, call):
+        return ranks
+    planner = model.short_calls.planner()
+    ranks = planner.plan(*agreement.first_question(summaries, call))
+    question = agreement.second_question(summaries, call, ranks)
+    return planner.plan(*question) if question else ranks
