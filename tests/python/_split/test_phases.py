@@ -1,10 +1,8 @@
-"""The phases of a call follow the drawing in the manual, and belong to the threads of that call."""
+"""The phases of a call change only as allowed, and belong to the threads of that call."""
 
 import itertools
-import re
 import types
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -12,18 +10,14 @@ import seqsync
 from seqsync.torch._split import phases
 from seqsync.torch._split.phases import Phase
 
-PAGE = Path(__file__).parents[3] / "docs/development/architecture.md"
-
-
 MODEL = types.SimpleNamespace(sessions=list)
 
 
-def test_exactly_the_drawn_transitions_are_allowed():
-    drawn = set(re.findall(r"^ +([A-Z_]+) --> ([A-Z_]+)", PAGE.read_text(), re.M))
+def test_exactly_the_listed_transitions_are_allowed():
     for old, new in itertools.product(Phase, Phase):
         call = phases.CallState(MODEL)
         call._phase = old
-        if new is Phase.ENDED or (old.name, new.name) in drawn:
+        if new is Phase.ENDED or new in phases.TRANSITIONS.get(old, ()):
             call.move_to(new)
             assert call.phase is new
         else:

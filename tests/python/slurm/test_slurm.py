@@ -1,5 +1,9 @@
 """The batch script of docs/guide/launching.md survives faults under a real Slurm.
 
+Under srun and torchrun, with SEQSYNC_SPLIT=2 and auto, it kills ranks, requeues jobs and restarts
+daemons. One more job uses mpirun. Each job must keep its validation split, and end with the weights
+of the plain run.
+
 Each node has one rank, so every split call crosses the network. train.py saves after every second
 step. A fault before step 3 therefore resumes at step 2.
 """

@@ -1,7 +1,6 @@
 """Says what each call of a watched model is doing, and which threads take part in it.
 
-Every such call has a `CallState` with one `Phase`. docs/development/architecture.md draws the
-transitions between the phases, and a test compares that drawing with `TRANSITIONS`.
+Every such call has a `CallState` with one `Phase`, which changes as `TRANSITIONS` allows.
 
 Note [Threads of a call]
 seqsync's patches are process-wide. They also see the collectives, model calls and backward passes
@@ -56,16 +55,20 @@ class Phase(enum.Enum):
 
 # The phases that may follow each phase. In addition, a call may end in any phase.
 TRANSITIONS = {
+    # It runs whole if it is not offered or its offer is withdrawn. An obstacle leads to AS_SCRIPT.
     Phase.NEW: {Phase.IN_DDP, Phase.WHOLE, Phase.AS_SCRIPT, Phase.AGREEING},
-    Phase.WHOLE: {Phase.NEW},
+    Phase.WHOLE: {Phase.NEW},  # it has too little memory, and the other ranks have come
+    # It runs whole if it is short or alone, and is replayed if a relay is unlikely to work.
     Phase.AGREEING: {Phase.WHOLE, Phase.AS_SCRIPT, Phase.RELAY, Phase.REPLAY},
+    # A relay becomes a replay if an owner needs the other ranks, or no turn is left. Both begin
+    # again after an obstacle or a lack of memory, and an offered call does so after any error.
     Phase.RELAY: {Phase.FORWARD, Phase.BACKWARD, Phase.REPLAY, Phase.HOLDING, Phase.NEW},
     Phase.REPLAY: {Phase.FORWARD, Phase.BACKWARD, Phase.RETURNED, Phase.RELEASED, Phase.NEW},
     Phase.FORWARD: {Phase.RELAY, Phase.REPLAY},
     Phase.BACKWARD: {Phase.RELAY, Phase.REPLAY},
-    Phase.HOLDING: {Phase.RELAY},
-    Phase.RETURNED: {Phase.REPLAY, Phase.RELEASED},
-    Phase.RELEASED: {Phase.REPLAY},
+    Phase.HOLDING: {Phase.RELAY},  # at backward(), or when the script needs the other ranks
+    Phase.RETURNED: {Phase.REPLAY, Phase.RELEASED},  # at the same two events
+    Phase.RELEASED: {Phase.REPLAY},  # at backward(); it ends if its graph is freed before
 }
 
 PASSES = Phase.FORWARD, Phase.BACKWARD
