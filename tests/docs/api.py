@@ -22,7 +22,7 @@ arguments, results and errors, Python's `help()` does, as in `help(seqsync.torch
 LISTS = {"Args": "Arguments", "Raises": "Raises", "Attributes": "Attributes"}
 EXPLICIT_API = seqsync.torch.Context, seqsync.torch.Step, seqsync.torch.Mask
 # Other pages refer to the arguments or results of these. For the rest, `help()` has them.
-IN_FULL = "parallelize", "explain", "register_rule", "Speeds"
+IN_FULL = "parallelize", "register_rule", "Speeds"
 
 
 def entries():

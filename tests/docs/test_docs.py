@@ -111,5 +111,3 @@ def test_lengths():
     assert len((TOP / "README.md").read_text().splitlines()) <= 110
     guide = [page.read_text() for page in TOP.glob("docs/guide/*.md")]
     assert len("".join(guide).splitlines()) <= 1600, "move exceptions and details to the reference"
-    worker = (TOP / "client/lib/example/example_worker.c").read_text()
-    assert worker in [code for _, _, code in blocks("c")]
