@@ -28,15 +28,15 @@ IN_TURNS = 4 * K, 16 * K, 32 * K
 MICRO_BATCHES = 480  # of each rank
 # By the longest document and the accumulation
 TARGETS = {
-    (8 * K, 4): Target(1.03, 1.079, HOST_SPREAD),
-    (8 * K, 8): Target(1.03, 1.088, HOST_SPREAD),
-    (8 * K, 16): Target(1.03, 1.098, HOST_SPREAD),
-    (16 * K, 4): Target(1.03, 1.107, HOST_SPREAD),
-    (16 * K, 8): Target(1.03, 1.074, HOST_SPREAD),
-    (16 * K, 16): Target(1.03, 1.079, HOST_SPREAD),
-    (32 * K, 4): Target(0.67, 0.85, HOST_SPREAD),
-    (32 * K, 8): Target(0.76, 0.958, HOST_SPREAD),
-    (32 * K, 16): Target(0.91, 1.09, HOST_SPREAD),
+    (8 * K, 4): Target(1.03, 1.065, HOST_SPREAD),
+    (8 * K, 8): Target(1.03, 1.07, HOST_SPREAD),
+    (8 * K, 16): Target(1.03, 1.079, HOST_SPREAD),
+    (16 * K, 4): Target(1.03, 1.097, HOST_SPREAD),
+    (16 * K, 8): Target(1.03, 1.061, HOST_SPREAD),
+    (16 * K, 16): Target(1.03, 1.065, HOST_SPREAD),
+    (32 * K, 4): Target(0.67, 0.828, HOST_SPREAD),
+    (32 * K, 8): Target(0.76, 0.934, HOST_SPREAD),
+    (32 * K, 16): Target(0.91, 1.073, HOST_SPREAD),
 }
 COMPARISON = workloads.Comparison(
     workloads.Documents(),
