@@ -136,7 +136,7 @@ def _trace_and_route(token_bytes, job):
 
 
 def _routes(model, batches, accumulation):
-    """Decides for all ranks, as `beginning.begin` does for one."""
+    """Decides for all ranks, as `Beginning` does for one."""
     aheads = [Ahead() for _ in range(GROUP)]
     for start in range(0, len(batches), accumulation):
         step = [list(map(_inputs, tokens)) for tokens in batches[start : start + accumulation]]
