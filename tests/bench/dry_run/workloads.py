@@ -157,27 +157,27 @@ def jobs():
     short = "batches of 8k after one of 128k"
     short_target = Target(1.02, reached=1.041, spread=ESTIMATE_SPREAD)
     with_auto = [
-        Row("documents, short steps first", Target(0.45, 0.56, HOST_SPREAD), *documents),
-        Row("documents after one of 128k", Target(0.45, 0.446, HOST_SPREAD), *documents),
-        Row("documents up to 8k", Target(1.03, 1.025, ESTIMATE_SPREAD), *short_documents),
+        Row("documents, short steps first", Target(0.45, 0.465, HOST_SPREAD), *documents),
+        Row("documents after one of 128k", Target(0.45, 0.434, HOST_SPREAD), *documents),
+        Row("documents up to 8k", Target(1.03, 1.016, ESTIMATE_SPREAD), *short_documents),
         Row("equal batches of 32k", Target(1.03, 1.029, ESTIMATE_SPREAD), equal(32 * K)),
     ]
     with_8 = [
-        Row("documents, short steps first", Target(None, 4.799, HOST_SPREAD), *documents),
+        Row("documents, short steps first", Target(None, 1.918, HOST_SPREAD), *documents),
         Row(short, short_target, [(0, one_long(128 * K, 8 * K)), *equal(8 * K)]),
-        Row("documents after one of 128k", Target(0.7, 0.446, HOST_SPREAD), *documents),
+        Row("documents after one of 128k", Target(0.7, 0.403, HOST_SPREAD), *documents),
         Row("equal batches of 128k", Target(1.05, 1.045, ESTIMATE_SPREAD), equal(128 * K)),
     ]
     opens_pairs = 0, (10 * K,) * GROUP
     in_pairs = Row(
         "equal batches of 10k, no checkpoints",
-        Target(1.4, 1.642, HOST_SPREAD),
+        Target(1.4, 1.577, HOST_SPREAD),
         [opens_pairs, *equal(10 * K)],
     )
-    of_wan = Row("Wan 14B, mixed clips", Target(0.43, 0.426, 0.06), *clips)
-    of_small_wan = Row("Wan 1.3B, mixed clips", Target(0.55, 0.642, HOST_SPREAD), *clips)
-    with_fsdp = Row("equal batches of 32k, FSDP2", Target(1.25, 1.727, 0.12), equal(32 * K))
-    with_lora = Row("equal batches of 32k, a LoRA", Target(1.12, 1.937, HOST_SPREAD), equal(32 * K))
+    of_wan = Row("Wan 14B, mixed clips", Target(0.43, 0.37, ESTIMATE_SPREAD), *clips)
+    of_small_wan = Row("Wan 1.3B, mixed clips", Target(0.55, 0.59, HOST_SPREAD), *clips)
+    with_fsdp = Row("equal batches of 32k, FSDP2", Target(1.25, 1.282, 0.12), equal(32 * K))
+    with_lora = Row("equal batches of 32k, a LoRA", Target(1.12, 1.341, HOST_SPREAD), equal(32 * K))
     on_two_nodes = Row(f"{short}, two nodes", short_target, equal(8 * K, 16))
     large_frames = one_long(8 * K, 2 * K, 4)
     small = "many small operators, one large clip"

@@ -27,10 +27,10 @@ from result_rows import Target, argument_parser, at_least, exact_row, finish, pr
 
 LENGTHS = {"split": 256, "short": 64}
 TIME_TARGETS = {
-    ("one node", "split"): Target(1.0, reached=0.93, spread=0.20),
-    ("one node", "short"): Target(1.0, reached=0.95, spread=0.11),
-    ("two hosts", "split"): Target(1.0, reached=0.95, spread=0.27),
-    ("two hosts", "short"): Target(1.0, reached=0.86, spread=0.19),
+    ("one node", "split"): Target(1.0, reached=0.99, spread=0.12),
+    ("one node", "short"): Target(1.0, reached=0.97, spread=0.09),
+    ("two hosts", "split"): Target(1.0, reached=1.014, spread=0.14),
+    ("two hosts", "short"): Target(1.0, reached=0.90, spread=0.07),
 }
 STEPS = 7
 DEADLINE_S = 1800

@@ -52,21 +52,18 @@ WORKLOADS = {
 }
 PHASES = {"validation": "short validation", "decoding": "a script's own decoding loop"}
 PHASE_REPEATS = 8
-PHASE_TARGETS = {
-    "validation": Target(1.1, reached=1.307, spread=0.14),
-    "decoding": Target(1.1, reached=1.492, spread=0.06),
-}
+PHASE_TARGETS = {"validation": Target(1.1), "decoding": Target(1.1, reached=1.401, spread=0.05)}
 SPLITS = {"auto": "auto", "split": "=2"}  # the kinds of jobs under the variable, and their labels
 PEERS = {"plain": "the plain run", "sorted": "sorted batches", "ulysses": "Ulysses"}
 TIME_TARGETS = {
     ("auto", "mixed", "plain"): Target(0.8, reached=0.703, spread=0.07),
     ("auto", "mixed", "ulysses"): Target(1.0, reached=0.925, spread=0.08),
-    ("auto", "equal", "plain"): Target(1.03, reached=1.062, spread=0.10),
-    ("auto", "short", "plain"): Target(1.03, reached=1.039, spread=0.06),
+    ("auto", "equal", "plain"): Target(1.03, reached=1.015, spread=0.06),
+    ("auto", "short", "plain"): Target(1.03, reached=1.031, spread=0.05),
     ("split", "mixed", "plain"): Target(0.7, reached=0.713, spread=0.06),
     ("split", "equal", "plain"): Target(1.11, reached=0.826, spread=0.05),
     ("split", "short", "plain"): Target(1.03, reached=1.022, spread=0.05),
-    ("split", "mixed", "sorted"): Target(None, reached=1.094, spread=0.20),
+    ("split", "mixed", "sorted"): Target(None, reached=1.187, spread=0.05),
     ("split", "mixed", "ulysses"): Target(None, reached=0.934, spread=0.08),
     ("split", "equal", "ulysses"): Target(1.0, reached=0.714, spread=0.13),
     ("split", "short", "ulysses"): Target(None, reached=0.768, spread=0.05),

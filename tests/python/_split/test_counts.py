@@ -93,11 +93,11 @@ def step(job, model, tokens):
 
 
 def counts_of_step(job, model, tokens):
-    """Returns the least of five steps, since some compare weights or repeat a forward pass."""
+    """Returns the least of three steps, since some compare weights or repeat a forward pass."""
     step(job, model, tokens)
     steps = []
     sys.settrace(count_call)
-    for _ in range(5):
+    for _ in range(3):
         COUNTS.clear()
         step(job, model, tokens)
         steps.append((COUNTS["walks"], COUNTS["calls"]))

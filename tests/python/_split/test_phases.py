@@ -11,13 +11,26 @@ from seqsync.torch._split import phases
 from seqsync.torch._split.phases import Phase
 
 MODEL = types.SimpleNamespace(sessions=list)
+# This is written apart from `phases.TRANSITIONS`, so that a change of that table fails the test.
+ALLOWED = {
+    "NEW": "IN_DDP WHOLE AS_SCRIPT AGREEING",
+    "WHOLE": "NEW",
+    "AGREEING": "WHOLE AS_SCRIPT RELAY REPLAY",
+    "RELAY": "FORWARD BACKWARD HOLDING REPLAY NEW",
+    "FORWARD": "RELAY REPLAY",
+    "BACKWARD": "RELAY REPLAY",
+    "HOLDING": "RELAY",
+    "REPLAY": "NEW FORWARD BACKWARD RETURNED RELEASED",
+    "RETURNED": "REPLAY RELEASED",
+    "RELEASED": "REPLAY",
+}
 
 
 def test_exactly_the_listed_transitions_are_allowed():
     for old, new in itertools.product(Phase, Phase):
         call = phases.CallState(MODEL)
         call._phase = old
-        if new is Phase.ENDED or new in phases.TRANSITIONS.get(old, ()):
+        if new is Phase.ENDED or new.name in ALLOWED.get(old.name, "").split():
             call.move_to(new)
             assert call.phase is new
         else:
