@@ -1,1 +1,0 @@
-"""Implements `per_rank_batches="separate"`, in which ranks help with each other's long calls."""
