@@ -15,7 +15,6 @@ BOUNDS = {
     "_plan.tables.BYTES_MAX": 128 << 10,
     "_sharded.semantics.geometry._CACHED": 16,
     "_sharded.compiled.graph._CACHED": 8,
-    "_models.call.cost._CALLS_KEPT": 8,
     "_transport.log._SUCCESSORS_MAX": 64,
 }
 

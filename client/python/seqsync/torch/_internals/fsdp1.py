@@ -26,7 +26,7 @@ _NOTE = "_seqsync_fsdp1"
 
 @dataclasses.dataclass
 class _Note:
-    is_accepted: bool = False  # it takes turns inside its calls; all other modes refuse FSDP1
+    is_accepted: bool = False  # it takes turns under SEQSYNC_SPLIT; `parallelize` refuses FSDP1
     names: set[str] = dataclasses.field(default_factory=set)  # of the module's own views
     shapes: list[torch.Size] = dataclasses.field(default_factory=list)  # without tied ones
     flat: Tensor | None = None

@@ -107,13 +107,14 @@ def _show_all(values: Any, is_ordered: bool) -> str | None:
     return f"({', '.join(texts if is_ordered else sorted(texts))})"
 
 
-def warn_of_hidden_data(leaves: list[Leaf], consequence: str) -> None:
+def warn_of_hidden_data(leaves: list[Leaf]) -> None:
     """Names the first leaf that may hold a part of the batch where seqsync cannot reach it."""
     for path, value, _ in leaves:
         if _may_hide_data(value):
             warn(
-                f"seqsync cannot look into {path}, a {type(value).__name__}, so {consequence}; "
-                "put its tensors in a dict, a list or the attributes of an object"
+                f"seqsync cannot look into {path}, a {type(value).__name__}, so it cannot check "
+                "that all ranks pass the same batch; put its tensors in a dict, a list or the "
+                "attributes of an object"
             )
             return
 

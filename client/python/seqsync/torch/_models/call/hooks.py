@@ -110,10 +110,6 @@ def is_of_script(hook: object, sources: tuple[str, ...] = _MODULE_HOOK_SOURCES) 
     return not source.startswith(sources)
 
 
-def is_parameter_hook_of_script(hook: object) -> bool:
-    return is_of_script(hook, _PARAMETER_HOOK_SOURCES)
-
-
 def count_hooks(model: nn.Module, with_parameters: bool) -> Counts:
     """Returns the number of the script's hooks at each place where this rank has any."""
     counts = {}
@@ -129,7 +125,7 @@ def count_hooks(model: nn.Module, with_parameters: bool) -> Counts:
 
 
 def _is_hooked(parameter: nn.Parameter) -> bool:
-    return any(map(is_parameter_hook_of_script, compat.hooks_of(parameter)))
+    return any(is_of_script(hook, _PARAMETER_HOOK_SOURCES) for hook in compat.hooks_of(parameter))
 
 
 @contextlib.contextmanager

@@ -25,7 +25,6 @@ from seqsync._patching import TemporaryPatch, calling_first, patched
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.layers.module_tree import is_trainable
-from seqsync.torch._models.turn import wrappers
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward import ddp_group, zero_partition
 from seqsync.torch._split.backward.buckets import IdleBuckets
@@ -496,19 +495,32 @@ class DeepSpeedReducer(Reducer):
     def backward(self, loss: Tensor, is_last: bool) -> None:
         engine: Any = self._engine()
         _patches.deepspeed_timers.replace([], of=engine.engine_timers)
-        with wrappers.with_several_passes([engine]):
+        with _with_several_passes(engine):
             if self._has_bucket:  # a weight may be in one bucket only once
                 self._has_bucket = False
-                with wrappers.accumulating([engine]):
+                with _accumulating(engine):
                     engine.allreduce_gradients()
             ending: TemporaryPatch
             if not is_last or (self._outside and not self._ends_itself):
-                ending = wrappers.accumulating([engine])
+                ending = _accumulating(engine)
             else:
                 ending = _patches.deepspeed_reduction.replaced(self._ends_itself, of=engine)
             with ending:
                 engine.backward(loss)
         self.before_return()
+
+
+def _with_several_passes(engine: Any) -> TemporaryPatch:
+    """Has ZeRO add to its gradients, which it would replace in a script without accumulation."""
+    if getattr(engine.optimizer, "gradient_accumulation_steps", None) != 1:
+        return contextlib.nullcontext()
+    return _patches.deepspeed_accumulation.replaced(2, of=engine.optimizer)
+
+
+def _accumulating(engine: Any) -> TemporaryPatch:
+    """Surrounds a pass that must not end the engine's step."""
+    methods = lambda: False, lambda *_, **__: None  # no boundary, and no step
+    return _patches.deepspeed_boundary.replaced(*methods, of=engine)
 
 
 class ColossalReducer(Reducer):
