@@ -217,7 +217,6 @@ def connect(
             f"{device.type}{len(_open) if given else ''}.ranks{first}-{first + group.size - 1}",
             owner="a device collective",
             cp_size=job.session.cp_size,
-            first_rank=first,
         )
         session.ledger.close()  # its waits are no part of a deadlock of the script
         store = _store_of_script(group) if given else _own_store(group, job)
