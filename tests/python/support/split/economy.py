@@ -25,9 +25,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from seqsync.torch._sharded.operand_check import Operands
 from seqsync.torch._split.decision import agreement
 from seqsync.torch._split.prediction.demand import layers_of
-from seqsync.torch._split.state.operands import Operands
 from support.gpus import fully_shard, join
 from support.split.variable import set_variable
 

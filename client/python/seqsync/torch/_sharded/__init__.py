@@ -14,7 +14,8 @@ Read these first, in this order:
     evaluate.py      runs the rule, or else the operator on whole tensors
     decisions.py     remembers what the rule has decided, for equal calls
     moves.py         the collectives that change a layout
-    operand_log.py   what the operators of a turn get besides sharded tensors
+    operand_log.py   what the operators of a pass get besides sharded tensors
+    operand_check.py checks that all ranks have computed with the same values
     call.py          the state that the tensors of one model call share
 
 The other folders each map their own files:

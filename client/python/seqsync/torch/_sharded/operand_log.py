@@ -2,7 +2,7 @@
 
     x = x * SETTINGS["strength"] + self.table[:length]    # a number, and a plain tensor
 
-Each rank takes these from its own process. `_split/state/operands.py` compares the
+Each rank takes these from its own process. operand_check.py compares the
 ranks' logs. A sharded operand needs no entry, since it follows from earlier ones. A result that
 leaves the sharded tensors gets one, as that of `item()` does, since it may come back as an operand.
 """

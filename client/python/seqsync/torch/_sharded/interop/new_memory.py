@@ -2,7 +2,7 @@
 
     padded = torch.cat([x, torch.empty(...)])   # the model never reads the padding
 
-operands.py cannot know which elements an operator reads, and would take such leftovers for a value
+operand_check.py cannot know which elements an operator reads, and would take such leftovers for a value
 that differs between the ranks.
 """
 

@@ -11,5 +11,4 @@ The files:
     other_threads.py    keeps what the script's other threads assign during a pass
     frozen.py           lends frozen weights that differ between the ranks
     weight_access.py    notices writes to the weights, and uses of their gradients
-    operands.py         checks that all ranks have computed with the same values
 """

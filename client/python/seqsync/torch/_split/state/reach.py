@@ -15,9 +15,9 @@ It only decides what a turn gets from its owner. Its mistakes have these effects
 
 - An object that the call does not use is saved and lent in vain.
 - A missed value that differs between the ranks gives them different operators or operands.
-  state/operands.py compares those, and raises.
+  operand_check.py compares those, and raises.
 - A missed write is not undone. If the model computes with the written value, a repeated pass
-  differs from the first one, and state/operands.py raises too.
+  differs from the first one, and operand_check.py raises too.
 - Nothing notices a missed write that only the script reads, such as that of a counter. It happens
   once in each pass.
 """

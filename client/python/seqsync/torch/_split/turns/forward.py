@@ -22,6 +22,7 @@ from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import with_turn_options
 from seqsync.torch._sharded.interop import new_memory
+from seqsync.torch._sharded.operand_check import Operands
 from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._split.backward import gradients
 from seqsync.torch._split.backward.gradients import Grads, Outputs
@@ -33,7 +34,6 @@ from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.prediction import head, room
 from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.state.borrowed import LateWrite
-from seqsync.torch._split.state.operands import Operands
 from seqsync.torch._split.state.present import Changes, objects_in
 from seqsync.torch._split.state.turn_state import TurnState
 from seqsync.torch._split.turns import derivatives
@@ -267,7 +267,7 @@ class ForwardPass:
         log.add_outputs(type(request.module).__name__, common, model.line)
 
         # The script may update frozen weights that the pass has not used, such as their average.
-        # If one has gone into a plain tensor instead, operands.py compares that.
+        # If one has gone into a plain tensor instead, operand_check.py compares that.
         # A whole pass logs no operators, so its owner goes by the other ranks' turns.
         if (turn.is_own or request.options.runs_whole) and turn.first_operands is None:
             call = model.adapter and model.adapter.latest

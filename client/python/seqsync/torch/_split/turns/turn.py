@@ -26,6 +26,7 @@ from seqsync.torch._models.sending.snapshot import Edits
 from seqsync.torch._models.turn.adapter import naming_owner
 from seqsync.torch._sharded.call import RunningTurn
 from seqsync.torch._sharded.interop import checkpoints
+from seqsync.torch._sharded.operand_check import Operands
 from seqsync.torch._sharded.tensor import full_tensor, is_split
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.gradients import Outputs
@@ -39,7 +40,6 @@ from seqsync.torch._split.outputs.results import Results, Unpacked
 from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers
-from seqsync.torch._split.state.operands import Operands
 from seqsync.torch._split.state.present import Changes
 from seqsync.torch._split.state.turn_state import TurnState
 from seqsync.torch._split.turns import writes
