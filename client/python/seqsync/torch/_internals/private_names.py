@@ -255,7 +255,6 @@ TURNS = Feature(
         "torch.distributed.ProcessGroup": "_device_types",
         "torch.autograd": "_engine_run_backward grad_mode._unsafe_preserve_version_counter",
         "torch.distributed.distributed_c10d": "_new_process_group_helper",
-        "torch.nn.Module()": "_non_persistent_buffers_set",
         "torch.nn.parallel.DistributedDataParallel": """
             _active_ddp_module _build_debug_param_to_name_mapping _build_params_for_reducer
             _ddp_init_helper _get_ddp_logging_data _post_forward""",

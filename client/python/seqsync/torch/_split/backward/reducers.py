@@ -518,9 +518,8 @@ def _with_several_passes(engine: Any) -> TemporaryPatch:
 
 
 def _accumulating(engine: Any) -> TemporaryPatch:
-    """Surrounds a pass that must not end the engine's step."""
-    methods = lambda: False, lambda *_, **__: None  # no boundary, and no step
-    return _patches.deepspeed_boundary.replaced(*methods, of=engine)
+    """Surrounds a pass that the engine must not take for the last one of its step."""
+    return _patches.deepspeed_boundary.replaced(lambda: False, of=engine)
 
 
 class ColossalReducer(Reducer):
