@@ -22,6 +22,7 @@ CONTINUED = {
     "dedd0721": "dedd0721.pt",
     "0887eb71": "0887eb71.pt",
     "8836ae37": "8836ae37.pt",
+    "35152cdd": "35152cdd.pt",
 }
 
 
@@ -32,6 +33,12 @@ def numbers(name):
 def decompressed(tensor):
     compressed = bytes(tensor.tolist())
     return torch.load(io.BytesIO(zlib.decompress(compressed)), weights_only=False)
+
+
+def unpickled(release, name):
+    if release == "a3e76d3":
+        return torch.load(FOLDER / f"{name}.pt", weights_only=False)
+    return decompressed(numbers(CONTINUED[release])[name]["pickle"])
 
 
 def count_rows(module):

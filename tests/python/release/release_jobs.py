@@ -58,6 +58,10 @@ def parameters(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
+def gradients(model):
+    return torch.cat([p.grad.flatten() for p in model.parameters()])
+
+
 def loss_of(job, batch):
     model = job["model"]
     if "context" in job:

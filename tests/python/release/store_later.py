@@ -3,7 +3,8 @@
     seqctl run -n 1 -w 2 -- python tests/python/release/store_later.py 022cc5ab
 
 Between them, the jobs have every name that the release puts into a pickled model. The other
-packages are those of tests/python/constraints.txt.
+packages are those of tests/python/constraints.txt. Only releases up to 35152cdd have the option
+`per_rank_batches`, which `bloom` and `separate` pass.
 """
 
 import io
@@ -37,6 +38,11 @@ def checkpointed():
     return job, draw
 
 
+def tiled():
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**DECODER))
+    return {"model": parallelize(model, tile_tokens=4, keep_attention=True)}, text
+
+
 def separate():
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**DECODER))
     parallelize(model, per_rank_batches="separate")
@@ -51,6 +57,7 @@ JOBS = {
     "dedd0721": (llama, bloom, plain, mmdit, checkpointed, separate),
     "0887eb71": (llama, bloom, plain, mmdit, checkpointed, separate),
     "8836ae37": (llama, bloom, plain, mmdit, checkpointed, separate),
+    "35152cdd": (llama, bloom, plain, mmdit, checkpointed, separate, tiled),
 }
 
 

@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import seqsync
 
-RELEASES = "07dc2b9a", "dedd0721", "0887eb71", "8836ae37"
+RELEASES = "07dc2b9a", "dedd0721", "0887eb71", "8836ae37", "35152cdd"
 # For each pickle, a module that sees only this rank's tokens in a turn.
 SHARDED = {
     "bare": "layers.1.linear1",
