@@ -94,8 +94,7 @@ def test_the_predicates_of_transformers_are_described_exactly():
             "batch_size": samples,
             "kv_length": tokens,
         }
-        original = Runs([1], [samples * tokens])
-        keys = mask.describe(options, mask.padding_on_host(options), original, gives_zeros=True)
+        keys = mask.describe(options, mask.padding_on_host(options), gives_zeros=True)
         by_documents += isinstance(keys, masks.DocumentKeys)
         token = torch.arange(tokens)
         expected = predicate(torch.arange(samples)[:, None, None], 0, token[:, None], token)

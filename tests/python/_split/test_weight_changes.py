@@ -155,6 +155,7 @@ def error_of_a_sharpness_aware_step(move, ordinary_steps):
     model.zero_grad()
     with pytest.raises(seqsync.Error, match="differs between rank 0 and rank 1") as raised:
         error(model(x), x).backward()
+    assert "seqsync does not average gradients" in str(raised.value)
     return raised.value.code
 
 

@@ -44,6 +44,30 @@ def test_zero(launch, with_deepspeed, wrapper, loop):
     launch(compare, 2, [(wrapper, loop)])
 
 
+def offloading_without_accumulation(job):
+    """DeepSpeed 0.16 keeps the gradients of earlier passes only if it has been told of several."""
+    engine = job.wrap(gradient_clipping=0)
+    optimizer = engine.optimizer
+    copy_gradients = optimizer.copy_grads_in_partition
+
+    def count_and_copy(*arguments):
+        count("accumulating copies", optimizer.gradient_accumulation_steps > 1)
+        copy_gradients(*arguments)
+
+    optimizer.copy_grads_in_partition = count_and_copy
+    job.train(engine, lambda x, _: error(engine(x), x))
+    assert optimizer.gradient_accumulation_steps == 1
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.xdist_group("frameworks")
+def test_offloading_keeps_the_gradients_of_all_turns(launch, with_deepspeed):
+    cases = [("ZeRO-2 offload", offloading_without_accumulation)]
+    for _, [(split, plain, _)] in launch(compare, 2, cases):
+        assert split["accumulating copies"] > plain["accumulating copies"] == 0
+
+
 def partitions_of_gradients(job):
     engine = job.wrap(lambda: Net(layers=4), gradient_clipping=0)
     optimizer = engine.optimizer
