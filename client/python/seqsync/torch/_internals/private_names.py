@@ -129,7 +129,7 @@ ESSENTIAL = Feature(
             DisableTorchFunctionSubclass _are_functorch_transforms_active _current_autograd_node
             _current_graph_task_id _is_alias_of _is_fwd_grad_enabled _len_torch_dispatch_stack
             _will_engine_execute_node _autograd._get_sequence_nr _dynamo.eval_frame.set_eval_frame
-            _disabled_torch_function_impl
+            _disabled_torch_function_impl _functorch.is_legacy_batchedtensor
             _nn.linear _set_storage_access_error_msg|_set_throw_on_mutable_data_ptr""",
         "torch._dynamo.eval_frame": "cached_backends skip_code",
         "torch._dynamo.utils": "counters",
@@ -138,7 +138,7 @@ ESSENTIAL = Feature(
         "torch.Tensor": """
             _backward_hooks _base _make_wrapper_subclass _post_accumulate_grad_hooks _version""",
         "torch.autograd": """
-            Variable._execution_engine.queue_callback forward_ad._current_level
+            Variable._execution_engine.queue_callback _engine_run_backward forward_ad._current_level
             forward_ad._set_fwd_grad_enabled function.BackwardCFunction._sequence_nr""",
         "torch.distributed": """
             ProcessGroup._get_sequence_number_for_group distributed_c10d._get_default_store
@@ -253,7 +253,7 @@ TURNS = Feature(
         "torch._C": "_dispatch_get_all_op_names _get_obj_in_tls _is_key_in_tls _stash_obj_in_tls",
         "torch._C._autograd": "CreationMeta _set_creation_meta",
         "torch.distributed.ProcessGroup": "_device_types",
-        "torch.autograd": "_engine_run_backward grad_mode._unsafe_preserve_version_counter",
+        "torch.autograd": "grad_mode._unsafe_preserve_version_counter",
         "torch.distributed.distributed_c10d": "_new_process_group_helper",
         "torch.nn.parallel.DistributedDataParallel": """
             _active_ddp_module _build_debug_param_to_name_mapping _build_params_for_reducer

@@ -16,7 +16,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from types import FrameType
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 import torch
 from torch import Tensor
@@ -83,6 +83,8 @@ class RunningTurn(NamedTuple):
     may_observe_logits: bool  # the model may ask for their gradient after it has used them
     runtime: Runtime  # of the called model, for which alone the options hold
     options: TurnOptions
+    weights: Sequence[Tensor]  # all that the call can reach
+    stop: Callable[[str], None]  # raises if the call can begin again without turns, for this cause
     is_discarded: bool = False  # it is a backward pass with zeros, which only runs the hooks
 
 
@@ -314,6 +316,13 @@ class SplitCall(Call):
             with_remedy = type(error)(f"{error}{remedy}", error.code)
             self.abort(with_remedy)
             raise with_remedy from None
+
+
+def refuse(cause: str, remedy: str) -> NoReturn:
+    """Ends a call that would be wrong if split. Under SEQSYNC_SPLIT, it begins again if it can."""
+    if running.turn:
+        running.turn.stop(cause)
+    raise UnsupportedError(f"{cause}; {remedy}")
 
 
 def agreed() -> contextlib.AbstractContextManager[None]:

@@ -100,6 +100,7 @@ class OperandLog:
         self.is_compiled = False  # a graph has run, whose results are not logged
         self.has_tensor_hooks = False  # the model has registered one
         self.has_functions = False  # it has applied a custom autograd function
+        self.has_inner_backward = False  # it has run a backward pass itself
         self._positions: dict[int, tuple[weakref.ref[Tensor], int, int]] = {}  # by a tensor's id
         self._chosen = WeakIdKeyDictionary()  # the tensors that follow from such a choice
 

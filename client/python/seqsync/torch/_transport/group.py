@@ -112,9 +112,9 @@ class Group:
         """A copy of `x` that passes the whole gradient back to it."""
         return linear_map(x, torch.clone, self.mean) if x.requires_grad else x
 
-    def average_gradient(self, x: Tensor) -> None:
-        """Like `replicate`, for `x` itself."""
-        register_hook(x, lambda grad: grad if grad is None else self.mean(grad))
+    def average_gradient(self, x: Tensor) -> Any:
+        """Like `replicate`, for `x` itself. Returns the handle of its hook."""
+        return register_hook(x, lambda grad: grad if grad is None else self.mean(grad))
 
     def gather(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         """The rows of all ranks in rank order."""

@@ -17,6 +17,7 @@ from seqsync import _patches
 from seqsync._patching import TemporaryPatch
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import operand_log
+from seqsync.torch._sharded.interop import inner_backward
 from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.tensor import (
     Uncomputed,
@@ -44,7 +45,7 @@ def _set_data(x: Tensor, value: Tensor) -> None:
 
 
 def watching_plain_tensors() -> TemporaryPatch:
-    return _patches.tensor_methods(_WATCHED_DATA, register_hook, retain_grad)
+    return _patches.tensor_methods(_WATCHED_DATA, register_hook, retain_grad, inner_backward.run)
 
 
 @compat.uncompiled

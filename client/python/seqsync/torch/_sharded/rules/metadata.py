@@ -53,7 +53,7 @@ def _meta(x: Tensor) -> Tensor:
 
 
 @query(
-    f"""requires_grad is_leaf grad_fn output_nr is_inference is_conj is_neg is_pinned new new_zeros
+    f"""requires_grad is_leaf output_nr is_inference is_conj is_neg is_pinned new new_zeros
     new_ones new_empty new_full new_tensor new_empty_strided {compat.SHARD_PROPERTIES}"""
 )
 def of_shard(op: Op) -> object:

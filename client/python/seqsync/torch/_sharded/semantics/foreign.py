@@ -28,6 +28,7 @@ _COVERED = "seqsync"  # marks an autograd node whose gradient needs no further a
 _AVERAGED = "seqsync averaged"  # marks one that `guard` has made
 _EXPOSED = "seqsync exposed"  # marks one whose gradient the script may read unseen
 _FROM_PARAMETERS = "seqsync whole"  # marks one that gets only the gradient of this rank's tokens
+_RECEIVED = "seqsync received"  # marks a turn's copy of an argument or an attribute
 
 
 def _marks(node: Any) -> dict[str, Any]:
@@ -57,10 +58,27 @@ def before_hook(x: Tensor) -> None:
         return
     if type(x) is not Tensor or x.grad_fn is None:
         return
-    if _FROM_PARAMETERS in _marks(x.grad_fn):  # it has been used already
+    if gets_part(x.grad_fn):
         running.call.group.average_gradient(x)
     else:
         expose(x)
+
+
+def gets_part(node: Node) -> bool:
+    """Whether the result of `node` may have met a shard, and gets this rank's gradient only."""
+    marks = _marks(node)
+    return _FROM_PARAMETERS in marks or (_COVERED in marks and _EXPOSED not in marks)
+
+
+def mark_received(x: Tensor) -> Tensor:
+    """Marks `x` as a copy of one of the script's tensors, and returns it."""
+    if x.grad_fn is not None:
+        _marks(x.grad_fn)[_RECEIVED] = True
+    return x
+
+
+def is_received(node: Node) -> bool:
+    return _RECEIVED in _marks(node)
 
 
 def is_exposed(x: Tensor) -> bool:

@@ -73,14 +73,8 @@ class Outputs:
 
 def nodes_of(roots: Iterable[Any]) -> set[Node]:
     """Returns all nodes that a backward pass from these tensors or gradient edges may run."""
-    return set(walk(_node(x) for x in roots if not isinstance(x, Tensor) or x.requires_grad))
-
-
-def _node(x: Any) -> Any:
-    if not isinstance(x, Tensor):
-        return x.node
-    with torch.enable_grad():  # without which PyTorch 2.4 finds no node
-        return x.grad_fn or torch.autograd.graph.get_gradient_edge(x).node
+    first = (x for x in roots if not isinstance(x, Tensor) or x.requires_grad)
+    return set(walk(map(compat.first_node, first)))
 
 
 def leaves_of(nodes: Iterable[Any]) -> dict[Node, Tensor]:

@@ -22,7 +22,7 @@ from seqsync._graphs import walk
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.rules.gradients import gradient_tap
-from seqsync.torch._sharded.tensor import Sharded
+from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split
 from seqsync.torch._transport.group import Group
 
 # It takes a function, and calls that with an output's gradient in the turn's backward pass.
@@ -54,6 +54,22 @@ def find_inner(tensors: Sequence[Tensor]) -> list[bool]:
     edges = (edge for node in nodes if node is not None for edge in node.next_functions)
     earlier = set(walk(node for node, _ in edges))
     return [node in earlier for node in nodes]
+
+
+def find_leaves(tensors: Sequence[Tensor]) -> dict[int, bool]:
+    """Returns the positions of the leaves among `tensors`, such as fast weights for the next call.
+
+    Each is paired with whether it has a gradient, or may get one from the other `tensors`.
+    """
+    kinds = Tensor, Sharded
+    leaves = {
+        i: full_tensor(x)
+        for i, x in enumerate(tensors)
+        if type(x) in kinds and not is_split(x) and x.requires_grad and x.is_leaf
+    }
+    nodes = walk(x.grad_fn for x in tensors if leaves)
+    reached = {id(node.variable) for node in nodes if hasattr(node, "variable")}
+    return {i: id(x) in reached or x.grad is not None for i, x in leaves.items()}
 
 
 def _package_of(hook: object) -> str:

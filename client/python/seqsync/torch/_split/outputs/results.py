@@ -32,7 +32,13 @@ from seqsync.torch._split.outputs.aliases import find_shared, places_of
 from seqsync.torch._split.outputs.backward_writes import TurnTensors
 from seqsync.torch._split.outputs.caches import is_cache
 from seqsync.torch._split.outputs.delivery import Deliveries
-from seqsync.torch._split.outputs.inner_outputs import GradientTap, InnerOutputs, find_inner, tap_of
+from seqsync.torch._split.outputs.inner_outputs import (
+    GradientTap,
+    InnerOutputs,
+    find_inner,
+    find_leaves,
+    tap_of,
+)
 from seqsync.torch._split.outputs.logits.tensor import LARGE_BYTES
 from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._transport.group import Group
@@ -90,6 +96,8 @@ class Results:
             parts = _with_parts_of_logits(packed.tensors)
             sources = [operands[0] if operands else _source_of(x) for x, _, operands in parts]
             self._are_inner = find_inner(sources)
+            self._leaves = find_leaves(sources)
+            self.stores_used_leaf = _stores_used_leaf(value, packed.tensors, self._leaves)
             tensors = [x if operands else logits.computed(x) for x, _, operands in parts]
             places = places_of(tensors)
             self._shared = find_shared(tensors, given, places)
@@ -161,6 +169,9 @@ class Results:
                 restored.append(logits.defer(formula, [operands[key] for key in keys]))
             else:
                 restored.append(next(remaining))
+        for position, is_used in self._leaves.items():
+            if not (is_used or self._heads[position]):  # the call's node would make it no leaf
+                restored[position] = restored[position].detach().requires_grad_()
         for given, position in self._written.items():
             originals[given].copy_(restored[position])
         restored += originals
@@ -181,6 +192,11 @@ class Results:
 def _has_large_beside(value: object, tensors: Sequence[Tensor]) -> bool:
     returned = set(map(id, tensors_of([value]).values()))
     return any(_is_large(x) for x in tensors if id(x) not in returned)
+
+
+def _stores_used_leaf(value: object, tensors: Sequence[Tensor], leaves: dict[int, bool]) -> bool:
+    used = {id(tensors[i]) for i, is_used in leaves.items() if is_used}
+    return bool(used) and not used.issubset(map(id, tensors_of([value]).values()))
 
 
 def _with_stand_ins(

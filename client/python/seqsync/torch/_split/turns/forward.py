@@ -20,10 +20,11 @@ from seqsync.torch._models.sending import own_device
 from seqsync.torch._models.sending.packing import Packed
 from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._sharded import operand_log
-from seqsync.torch._sharded.call import with_turn_options
+from seqsync.torch._sharded.call import refuse, with_turn_options
 from seqsync.torch._sharded.interop import new_memory
 from seqsync.torch._sharded.operand_check import Operands
 from seqsync.torch._sharded.operand_log import OperandLog
+from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._split.backward import gradients
 from seqsync.torch._split.backward.gradients import Grads, Outputs
 from seqsync.torch._split.memory import peak
@@ -210,6 +211,12 @@ class ForwardPass:
         The script may want its gradient, which would stay inside the turn (inner_outputs.py).
         """
         request = self._request
+        if self._log.has_inner_backward and results.stores_used_leaf:
+            refuse(
+                "the model differentiates inside its call, and stores a leaf tensor whose .grad "
+                "would stay inside the turn",
+                "store a detached tensor, and call requires_grad_() in the next call",
+            )
         is_first = self._turn.first_operands is None and self._turn.state.rewind is not None
         if is_first and request.is_unknown and not request.module.training:
             if results.leaves_inner_tensor(value):
@@ -328,7 +335,8 @@ def _counting_writes() -> contextlib.AbstractContextManager[object]:
 
 def _with_own_nodes(part: Packed) -> Packed:
     """A split call marks the autograd node of each input, and a model may write to an input."""
-    return part._replace(tensors=[x.clone() if x.requires_grad else x for x in part.tensors])
+    copies = [foreign.mark_received(x.clone()) if x.requires_grad else x for x in part.tensors]
+    return part._replace(tensors=copies)
 
 
 def _drops_cache(module: torch.nn.Module, inputs: Inputs) -> bool:

@@ -181,6 +181,8 @@ class Turn:
             may_observe_logits=request.hints.may_observe_logits,
             runtime=request.runtime,
             options=TurnOptions(unused=request.weights.unused),
+            weights=request.weights.all,
+            stop=writes.stop,
             is_discarded=is_discarded,
         )
         self._put_weights_in_place()

@@ -93,11 +93,16 @@ def stopping_at_files(only_appends: bool) -> contextlib.AbstractContextManager[N
 def _stop(only_appends: bool, mode: str, file: Any = None) -> None:
     if only_appends and "a" not in mode:
         return
+    if phases.of_thread(phases.Phase.FORWARD) and not _is_for_a_cache(file):
+        stop(f"{with_script_line(source_line())} writes a file, and would do so in each turn")
+
+
+def stop(cause: str) -> None:
+    """Stops this thread's forward pass, if its call can still begin again without turns."""
     call = phases.of_thread(phases.Phase.FORWARD)
-    if call and call.rewind and not _is_for_a_cache(file):
-        text = f"{with_script_line(source_line())} writes a file, and would do so in each turn"
-        call.obstacle = Why(Reason.UNSUPPORTED, text)
-        raise StoppedTurn(text)
+    if call and call.rewind:
+        call.obstacle = Why(Reason.UNSUPPORTED, cause)
+        raise StoppedTurn(cause)
 
 
 def _is_in_scratch_folder(file: Any) -> bool:
