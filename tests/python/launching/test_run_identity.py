@@ -55,20 +55,21 @@ def test_slurm_decides_only_for_a_run_within_one_job(monkeypatch, first, second,
 def test_only_the_same_command_replaces_a_node_and_only_a_lost_one(place, host):
     script = place.script(WORKER)
     first = node(place, host, 0, script)
-    second = node(place, host, 1, script, "--data=/local")  # as released versions allow
-    expect(first, "ranks 2")
 
     def refusal(rank, *words):
         return finish(node(place, host, rank, *words), 1)[1]
 
+    assert "give them all the same --rdzv-id" in refusal(1, script, "--rate=5")
+    second = node(place, host, 1, script)
+    expect(first, "ranks 2")
     assert "port 29500 on" in refusal(0, script, "--rate=5")
     assert "node 1 of the run at 127.0.0.1:29500 is alive" in refusal(1, script)
     second.kill()
-    assert "node 0 at 127.0.0.1:29500 runs another command" in finish(second, -signal.SIGKILL)[1]
+    finish(second, -signal.SIGKILL)
     assert "belongs to a run with another command" in refusal(1, script, "--rate=5")
     assert "but this process belongs to the run 'b'" in refusal(1, "--rdzv-id=b", script)
 
-    second = node(place, host, 1, script, "--data=/local")
+    second = node(place, host, 1, script)
     expect(first, "ranks 2")
     (place.folder / "end").touch()
     finish(second)
@@ -84,7 +85,11 @@ SUM_OF_JOBS = """
 def test_the_launchers_of_two_slurm_jobs_share_a_host(place, host):
     script = place.script(SUM_OF_JOBS + "    sys.stdin.readline()")
     words = "--rdzv-id=train", script  # as when one batch script is submitted twice
-    nodes = [node(place, host, r, *words, **srun(job, r)) for job in (1, 10) for r in (0, 1)]
+    nodes = [
+        node(place, host, rank, *words, f"--data=/disk{rank}", **srun(job, rank))
+        for job in (1, 10)
+        for rank in (0, 1)
+    ]
     assert [line(each) for each in nodes] == ["2", "2", "20", "20"]
     errors = "".join(finish(each)[1] for each in reversed(nodes))
     assert errors.count("this run uses --master-port") == 1

@@ -20,7 +20,6 @@ from seqsync._launching.rendezvous import STORE_SECONDS, master_store, other_run
 from seqsync.errors import Error
 
 SILENCE_SECONDS = 5.0  # without a heartbeat, after which a node may be replaced
-DEFER_SECONDS = 10.0  # that a node waits before it joins a node 0 with another command
 _REMEDY = "give each run its own --master-port, and all nodes of one run the same --rdzv-id"
 
 
@@ -117,24 +116,13 @@ class Admission(launch.DaemonLaunch):
         command = self._identity.command
         if self._identity.is_same_run(owner) or command == owner.command:
             return
-        if holder is None:
-            # Nodes may get arguments of their own, so at the start this need not be a stranger.
-            _waits.log.warning(
-                "seqsync-run: node 0 at %s runs another command; this node joins it unless another "
-                "node %d comes within %g s; %s",
-                self._place,
-                self.rank,
-                DEFER_SECONDS,
-                _REMEDY,
+        if holder is None or command != holder["command"]:
+            raise Error(
+                f"the store at {self._place} belongs to a run with another command; if the nodes "
+                "of one run have different arguments, give them all the same --rdzv-id, and "
+                "otherwise give each run its own --master-port",
+                "CONFIG",
             )
-            end = time.monotonic() + min(DEFER_SECONDS, self.timeout / 2)
-            self._until(
-                lambda: self._peek(f"claim/{self.rank}") or time.monotonic() > end,
-                lambda: "a node with the command of node 0",
-            )
-        elif command != holder["command"]:
-            text = f"the store at {self._place} belongs to a run with another command; {_REMEDY}"
-            raise Error(text, "CONFIG")
 
     def _wait_for_silence(self, holder: dict[str, str]) -> None:
         """Returns once the node's launcher has left or fallen silent. Raises if it is alive."""
@@ -171,7 +159,8 @@ def _ports(count: int, identity: Identity, chosen: int | None) -> list[int]:
     if chosen:
         return [chosen]
     if count == 1:
-        with socket.create_server(("", 0)) as probe:
+        with socket.socket() as probe:
+            probe.bind(("", 0))
             return [probe.getsockname()[1]]
     # The default comes first, since a node that joins from another job knows no other port.
     return [DEFAULT_PORT, identity.job_port] if identity.job else [DEFAULT_PORT]
