@@ -197,6 +197,7 @@ static void job_read(struct seqsync__environment *ret)
         job_from_namespace(ret, name);
     } else {
         snprintf(ret->job, sizeof(ret->job), "default");
+        ret->is_unnamed = true;
     }
 }
 

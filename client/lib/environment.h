@@ -16,6 +16,7 @@ struct seqsync__environment {
     bool has_timeout; /* SEQSYNC_TIMEOUT_MS is set */
     const char *socket_path;
     char job[128];
+    bool is_unnamed;         /* no variable gave the job's name */
     bool launched;           /* a launcher's variables gave the rank */
     bool daemon_collectives; /* no collective goes the short way */
     const char *source;      /* which launcher's variables gave the rank, for the debug line */
