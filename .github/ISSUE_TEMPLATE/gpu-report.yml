@@ -4,7 +4,7 @@ body:
   - type: markdown
     attributes:
       value: |
-        After `export NCCL_LAUNCH_ORDER_IMPLICIT=1 PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True`,
+        After `export PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True`,
         run `seqsync-compare --split 2 --report report.json -- YOUR COMMAND`. The report has no samples, paths or secrets.
   - type: input
     id: hardware

@@ -96,7 +96,7 @@ def test_links(page):
 
 def test_commands_for_gpus_are_the_recommended_ones():
     """The pages on which a user with GPUs starts have the line in their first launch command."""
-    recommended = "NCCL_LAUNCH_ORDER_IMPLICIT=1 PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True"
+    recommended = re.compile(r"^export .*PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True", re.M)
     launch = re.compile(r"^(SEQSYNC_SPLIT=|seqsync-compare |torchrun )", re.M)
     pages = [TOP / "README.md", TOP / ".github/CONTRIBUTING.md"]
     pages += (TOP / f"docs/guide/{name}.md" for name in ("existing-trainers", "gpu", "launching"))
@@ -104,7 +104,7 @@ def test_commands_for_gpus_are_the_recommended_ones():
         samples = (
             code for _, language, code in FENCE.findall(page.read_text()) if language == "sh"
         )
-        assert f"export {recommended}" in next(filter(launch.search, samples)), page
+        assert recommended.search(next(filter(launch.search, samples))), page
 
 
 def test_lengths():

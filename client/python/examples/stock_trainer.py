@@ -1,6 +1,6 @@
 """Fine-tunes a language model with the Trainer of transformers. It knows nothing of seqsync.
 
-export NCCL_LAUNCH_ORDER_IMPLICIT=1 PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True
+export PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True
 torchrun --nproc-per-node 2 stock_trainer.py
 seqsync-compare --split 2 -- torchrun --nproc-per-node 2 stock_trainer.py
 
