@@ -4,6 +4,7 @@ Every session comes here through `launch.py`:
 
     launch.py       starts one daemon for each node, or names the run on shared daemons
     rendezvous.py   the store in which the ranks meet
+    local_store.py  a store without a port, for the ranks of one host
     identity.py     tells two runs on one host and port apart
     supervisor.py   the program that owns a private daemon
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import statistics
 import time
 from collections.abc import Callable
@@ -13,6 +14,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn import functional as F
 
+from seqsync import _nccl, _session
+from seqsync._launching import progress, rendezvous
 from seqsync.torch._core.context import Context
 from seqsync.torch._kernels import tiled, varlen
 from seqsync.torch._kernels.options import Options
@@ -97,9 +100,21 @@ class Ring(torch.autograd.Function):
         return dq, *earlier().chunk(2, 1)
 
 
+def _init_process_group(backend: str) -> None:
+    """On one host, the group listens only on loopback, and seqsync-run's folder has its store."""
+    rank, size = _session.launched_ranks()
+    place = "env://"
+    if rendezvous.is_on_one_host(size):
+        _nccl.listen_on_loopback()
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+        if folder := os.environ.get(progress.VARIABLE):
+            place = f"file://{folder}/store"
+    dist.init_process_group(backend, place, rank=rank, world_size=size)
+
+
 def compare(device: torch.device, tokens: int, transport: str) -> bool:
     """Prints the times on rank 0, and returns whether all contenders agree. Collective."""
-    dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+    _init_process_group("nccl" if device.type == "cuda" else "gloo")
     rank = dist.get_rank()
     size = dist.get_world_size()
     is_half = device.type == "cuda" and torch.cuda.get_device_capability(device) >= (8, 0)

@@ -1,6 +1,6 @@
 """Compares attention, a model and fused kernels across ranks with one process.
 
-    export NCCL_LAUNCH_ORDER_IMPLICIT=1 PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True
+    export PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True
     torchrun --nproc-per-node 8 -m seqsync.torch.check [--bench]
 
 Starts two ranks unless a launcher has started it. Prints the largest relative error of the output
@@ -304,7 +304,8 @@ def main() -> int:
     except (AssertionError, AttributeError, RuntimeError) as error:
         parser.error(f"cannot use device {args.device}: {error}")
     if not {"RANK", "SEQSYNC_RANK"} & os.environ.keys():
-        launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+        # torchrun's store would listen on all interfaces.
+        launcher = ["-m", "seqsync.run", "--standalone", "--nproc-per-node", "2"]
         command = [*launcher, "-m", "seqsync.torch.check", *sys.argv[1:]]
         os.execv(sys.executable, [sys.executable, *command])
     if args.bench and not {"RANK", "MASTER_ADDR"} <= os.environ.keys():

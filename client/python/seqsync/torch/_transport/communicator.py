@@ -26,24 +26,25 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
+from torch.distributed import FileStore, PrefixStore, TCPStore  # type: ignore[attr-defined]
 
-from seqsync import _session
+from seqsync import _nccl, _session
 from seqsync._launching import launch as _launch
+from seqsync._launching import local_store, rendezvous
+from seqsync._launching.rendezvous import LOOPBACK
 from seqsync._session import Session
-from seqsync.errors import warn
+from seqsync.errors import Error, warn
 from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.log import Log, LogEntry, Sum
 from seqsync.torch._transport.watch import GRACE_SECONDS, Watch
 
-_LOOPBACK = "127.0.0.1"
-
 _open: dict[tuple[Any, ...], Communicators | None] = {}
 # By the type of device, the ranks in the whole run and the purpose. Jobs of different ranks share
 # them, as when the node of one job is all of another.
 _backends: dict[tuple[str, range, str], Any] = {}
+_stores_of_script: list[Any] = []  # Their servers must outlive `destroy_process_group`.
 
 
 class Bytes(NamedTuple):
@@ -120,6 +121,7 @@ class Communicators:
         session: Session,
         device: torch.device,
         store: Any,
+        networks: list[str],
         node_size: int,
         given: Any,
         is_world: bool,
@@ -134,6 +136,7 @@ class Communicators:
         self.node = range(first, first + node_size)  # equally many on all ranks
         self._session = session
         self._store = store
+        self._networks = networks  # of each rank
         self._given = given
         self._is_world = is_world
         self._opened: dict[tuple[range, str], Communicator] = {}
@@ -198,7 +201,9 @@ class Communicators:
         if key not in _backends:
             store = PrefixStore(f"{purpose} {ranks[0]} {ranks[-1]} {ranks.step}", self._store)
             rank = ranks.index(self.rank)
-            _backends[key] = _new_backend(store, rank, len(ranks), _timeout(session), self.device)
+            is_local = len({self._networks[x] for x in ranks}) == 1
+            timeout = _timeout(session)
+            _backends[key] = _new_backend(store, rank, len(ranks), timeout, self.device, is_local)
         return _backends[key]
 
 
@@ -219,8 +224,13 @@ def connect(
             cp_size=job.session.cp_size,
         )
         session.ledger.close()  # its waits are no part of a deadlock of the script
-        store = _store_of_script(group) if given else _own_store(group, job)
-        _open[key] = Communicators(session, device, store, _node_size(group, job), given, is_world)
+        networks = group.objects(_launch.own_network())
+        is_local = len(set(networks)) == 1
+        if is_local and device.type == "cuda" and _is_only_user_of_nccl(group):
+            _nccl.listen_on_loopback()
+        store = _local_store(group, job) if is_local else _network_store(group, job)
+        node_size = _node_size(group, job)
+        _open[key] = Communicators(session, device, store, networks, node_size, given, is_world)
     return _open[key]
 
 
@@ -258,28 +268,73 @@ def _timeout(session: Session) -> timedelta:
     return timedelta(seconds=session.step_timeout + 6 * GRACE_SECONDS)  # ours comes first
 
 
+def _is_only_user_of_nccl(group: Group) -> bool:
+    """Returns whether no communicator of this process needs another host than that of `group`.
+
+    NCCL takes one interface for all of them. A script with its own may reach beyond its ranks, as
+    to a server that generates for it.
+    """
+    if dist.is_initialized() and "nccl" in dist.get_backend_config():
+        return False
+    size = _session.launched_ranks()[1]
+    return size == group.size or rendezvous.is_on_one_host(size)
+
+
+def _local_store(group: Group, job: Job) -> Any:
+    """Returns a store without a port, for ranks on one host. Collective."""
+    timeout = _timeout(job.session)
+    name = os.urandom(8).hex()
+    path = local_store.serve(name) if group.rank == 0 else None
+    name = group.objects(name)[0]
+    path = path or local_store.fetch(name, timeout.total_seconds())
+    if not path:
+        first = group.transport.first_rank
+        raise Error(f"rank {first} does not serve its store; see its output", "UNREACHABLE")
+    store = FileStore(path, -1)
+    store.set_timeout(timeout)
+    return store
+
+
+def _network_store(group: Group, job: Job) -> Any:
+    """Returns the store of the script or of its launcher, or else opens one. Collective."""
+    timeout = _timeout(job.session)
+    rank, size = _session.launched_ranks()
+    store: Any = None
+    if dist.is_initialized() and dist.get_world_size() >= size:
+        store = rendezvous.innermost(compat.default_store())
+    elif rendezvous.launcher_serves():
+        store = rendezvous.run_store(rank, size, timeout.total_seconds())
+    if not group.on_all_ranks(isinstance(store, TCPStore | FileStore)):  # others may be private
+        return _own_store(group, job)
+    if isinstance(store, TCPStore):  # A wait in the script's connection would block its threads.
+        _stores_of_script.append(store)
+        store = TCPStore(store.host, store.port, None, False, timeout)
+    prefix = group.objects(os.urandom(8).hex())[0]  # A restarted run may find the old store.
+    return PrefixStore(f"seqsync {prefix}", store)
+
+
 def _own_store(group: Group, job: Job) -> Any:
+    """The store listens on all interfaces."""
     timeout = _timeout(job.session)
     store = None
     mine = None
     if group.rank == 0:
-        store = TCPStore(_LOOPBACK, 0, None, True, timeout, wait_for_workers=False)
+        store = TCPStore(LOOPBACK, 0, None, True, timeout, wait_for_workers=False)
         mine = job.node, socket.gethostname(), _launch.own_address(), store.port
     node, name, address, port = group.objects(mine)[0]
     is_here = node == job.node or (not address and name == socket.gethostname())
-    return store or TCPStore(_LOOPBACK if is_here else address or name, port, None, False, timeout)
+    return store or TCPStore(LOOPBACK if is_here else address or name, port, None, False, timeout)
 
 
-def _store_of_script(group: Group) -> Any:
-    """The prefix is random, since a restarted run may find the old store."""
-    prefix = group.objects(os.urandom(8).hex())[0]
-    return PrefixStore(f"seqsync {prefix}", compat.default_store())
-
-
-def _new_backend(store: Any, rank: int, size: int, timeout: timedelta, device: torch.device) -> Any:
+def _new_backend(
+    store: Any, rank: int, size: int, timeout: timedelta, device: torch.device, is_local: bool
+) -> Any:
     """It is unknown to torch.distributed, whose state the script and its framework own."""
     if device.type == "cpu":
-        return dist.ProcessGroupGloo(store, rank, size, timeout)
+        options: Any = timeout
+        if is_local and not os.environ.get("GLOO_SOCKET_IFNAME"):
+            options = compat.gloo_options(LOOPBACK, timeout)  # in place of the host's name
+        return dist.ProcessGroupGloo(store, rank, size, options)
     with torch.cuda.device(device):
         return compat.nccl_group(store, rank, size, timeout, device)
 

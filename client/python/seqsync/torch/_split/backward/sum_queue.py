@@ -44,6 +44,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync import _run_job
 from seqsync._launching import launch
+from seqsync._launching.rendezvous import LOOPBACK
 from seqsync._patching import patched
 from seqsync._session import Session
 from seqsync.errors import Error
@@ -168,10 +169,12 @@ class SumQueue:
         self._store = compat.store_for(f"sums/{token}")
         self._first_pass_ended.wait(_FIRST_PASS_SECONDS)
         options: Any = self._timeout
-        if not is_on_cpu:  # Gloo would listen at the host's name, which may mean 127.0.1.1.
-            address = launch.agree_on_address(self._store, self._rank, self._size)
-            if address and not os.environ.get("GLOO_SOCKET_IFNAME"):
-                options = compat.gloo_options(address, self._timeout)
+        address = launch.agree_on_address(self._store, self._rank, self._size)
+        # Gloo would listen at the host's name. One host needs only loopback. Between hosts, the
+        # name may mean 127.0.1.1, unless the script's own Gloo group has shown otherwise.
+        is_needed = address == LOOPBACK or (address and not is_on_cpu)
+        if is_needed and not os.environ.get("GLOO_SOCKET_IFNAME"):
+            options = compat.gloo_options(address, self._timeout)
         self._gloo = dist.ProcessGroupGloo(self._store, self._rank, self._size, options)
 
     def _sum(self, bucket: Tensor, job: int, codec: Codec | None) -> None:
