@@ -268,14 +268,14 @@ class Context(Settings):
         Args:
             device: The device whose generator is replaced, in addition to that of the CPU.
             seed: A seed that is combined with the rank. By default it is drawn from the random
-                stream that the ranks share.
+                stream of `device`, which the ranks share.
 
         Returns:
             A context manager. On exit it restores the shared stream, so that this stays equal on
             all ranks.
         """
         if seed is None:
-            seed = streams.draw_seed()
+            seed = streams.draw_seed(torch.device(device))
         with streams.seeded(torch.device(device), seed, self.runtime.group.rank) as usage:
             yield
         self.runtime.dropout.used_local_rng |= usage.was_used

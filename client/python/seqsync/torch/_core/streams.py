@@ -4,7 +4,7 @@ Whole tensors need the same random numbers on all ranks, and shards need differe
 
     with common(group, device):
         noise = torch.randn_like(whole)
-        with seeded(device, draw_seed(), group.rank):
+        with seeded(device, draw_seed(device), group.rank):
             shard = F.dropout(shard)
 """
 
@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import hashlib
 import importlib
 import pickle
 import random
@@ -24,14 +25,47 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from seqsync.torch._core import twister
 from seqsync.torch._core.gpu import unlike_gpus
+from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import checksum
 
+_OFFSET_STEP = 4  # the least by which a GPU's generator advances
 
-def draw_seed() -> int:
-    """Returns one number from the global stream of the CPU."""
-    return int(torch.randint(1 << 62, (), device="cpu"))
+
+def draw_seed(device: torch.device) -> int:
+    """Returns one number from the global stream of `device`, without a wait for a GPU.
+
+    Dropout on a GPU must leave the CPU's stream alone, which the ranks may use to shuffle alike.
+    """
+    if device.type != "cuda":
+        return int(torch.randint(1 << 62, (), device="cpu"))
+    index = torch.cuda.current_device() if device.index is None else device.index
+    generator = torch.cuda.default_generators[index]
+    state = generator.initial_seed(), generator.get_offset()
+    generator.set_offset(generator.get_offset() + _OFFSET_STEP)
+    return int.from_bytes(hashlib.sha256(repr(state).encode()).digest()[:7], "little")
+
+
+@contextlib.contextmanager
+def as_dropout(device: torch.device, elements: int, chance: float) -> Iterator[None]:
+    """Surrounds code that draws a seed, where one process draws a mask of so many `elements`.
+
+    It leaves the CPU's stream where that mask does. Ranks with one seed then stay in step, also if
+    only some of their batches are split.
+    """
+    before = torch.get_rng_state() if chance and device.type == "cpu" else None
+    yield
+    if before is not None:
+        _skip_mask(before, elements if chance < 1 else 0)
+
+
+@compat.unrecorded
+def _skip_mask(before: Tensor, elements: int) -> None:
+    if not before.equal(torch.get_rng_state()):  # or else the code has declined
+        torch.set_rng_state(before)
+        twister.skip_dropout(elements)
 
 
 def torch_states(device: torch.device) -> list[Tensor]:

@@ -116,7 +116,7 @@ class Prepared:
         options = self._options
         if options.dropout:
             # A checkpoint restores the random state, so its recomputation draws the same seed.
-            options = dataclasses.replace(options, seed=streams.draw_seed())
+            options = dataclasses.replace(options, seed=streams.draw_seed(q.device))
             step.dropout.note_other_masks("attention dropout")
         step.count_call(layer, q.device)
 

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._sharded import moves
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, Declined, KernelCall
 from seqsync.torch._sharded.kernels.split import (
     KernelSplit,
@@ -54,6 +55,10 @@ def begin_split(kernel: KernelCall) -> None:
 def run_local(kernel: KernelCall, split: KernelSplit, /, **changes: object) -> Any:
     """Returns the kernel's own result for this rank's part."""
     op = kernel.op
+    has_dropout = bool(kernel.arguments.get("dropout_p"))
+    device = kernel.first.tensor.device
+    if has_dropout and device.type == "cpu" and running.turn:  # other batches may run whole
+        raise Declined("its dropout must leave the CPU's random stream as the plain run does")
     arguments = dict(changes)
     for name, operand in kernel.operands.items():
         if name not in changes:
@@ -63,8 +68,6 @@ def run_local(kernel: KernelCall, split: KernelSplit, /, **changes: object) -> A
         op.flops = estimate_flops([operand.tensor for operand in kernel.operands.values()])
 
     # With one random stream, the parts of all ranks would get the same mask.
-    has_dropout = bool(kernel.arguments.get("dropout_p"))
-    device = kernel.first.tensor.device
     cause = "dropout in a fused kernel"
     with per_rank_stream(op.call, device, cause) if has_dropout else contextlib.nullcontext():
         return kernel.run(**arguments)

@@ -21,6 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from seqsync.torch._core import streams
 from seqsync.torch._core.attention.routing import Prepared, prepare_self_attention, torch_state
 from seqsync.torch._core.attention.script import ScriptAttention
 from seqsync.torch._sharded.attention import masks, scores
@@ -120,10 +121,11 @@ def attend(
         layer = _Layer(route, keys, queries, v, options)
         if key:
             call.attention[key] = layer
-    rows = layer.run(call, queries, k, v, sinks, script)
+    samples, heads, tokens, _ = q.shape
+    with streams.as_dropout(q.device, samples * heads * tokens**2, options.get("dropout") or 0):
+        rows = layer.run(call, queries, k, v, sinks, script)
     if rows is None:
         return None
-    samples, _, tokens, _ = q.shape
     return _from_rows(call, rows, layer.route.result_split, (samples, tokens), tokens_first)
 
 

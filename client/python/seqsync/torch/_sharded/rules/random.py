@@ -26,10 +26,10 @@ def per_rank_stream(
 ) -> contextlib.AbstractContextManager[object]:
     """Returns a context in which each rank draws different random numbers.
 
-    Its seed comes from the common generator, which advances by one number on every rank.
+    Its seed comes from the common generator of `device`, which advances alike on every rank.
     """
     call.runtime.dropout.note_other_masks(cause)
-    return streams.seeded(device, streams.draw_seed(), call.group.rank)
+    return streams.seeded(device, streams.draw_seed(device), call.group.rank)
 
 
 def _empty_whole(x: Tensor) -> Tensor:
@@ -49,7 +49,10 @@ def dropout(op: Op) -> object:
     if not p or not is_training:
         return x
     if not _is_drawn_whole(op.call, x):
-        with per_rank_stream(op.call, x.device, "dropout on a large tensor"):
+        with (
+            streams.as_dropout(x.device, x.numel(), p),
+            per_rank_stream(op.call, x.device, "dropout on a large tensor"),
+        ):
             local = F.dropout(x.local, p, inplace=op.writes)
     elif x.device.type == "cuda" and not op.writes and p < 1:
         # Only here PyTorch takes its fused kernel, which draws other masks and scales in float32.

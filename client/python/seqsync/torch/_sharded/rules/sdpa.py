@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from seqsync.torch._core import streams
 from seqsync.torch._core.attention.kept_kernels import keeping
 from seqsync.torch._core.attention.script import Sdpa
 from seqsync.torch._core.gpu.cudnn_plans import KernelChoices
@@ -213,12 +214,19 @@ def _by_labels(
         keys, values = context
         return _run_local(op, options | {"is_causal": False}, queries, keys, values, is_seen)
 
+    dropout = options.get("dropout_p") or 0
     with (
+        streams.as_dropout(q.device, _count_weights(q, k), dropout),
         per_rank_stream(op.call, q.device, "attention dropout")
-        if options.get("dropout_p")
-        else contextlib.nullcontext()
+        if dropout
+        else contextlib.nullcontext(),
     ):
         return run_with_choice(op.call, run, tensors, labels, [query_labels], choice)
+
+
+def _count_weights(q: Tensor, k: Tensor) -> int:
+    """Returns the number of attention weights. Samples and heads may be broadcast or grouped."""
+    return math.prod(map(max, q.shape[:-2], k.shape[:-2])) * q.shape[-2] * k.shape[-2]
 
 
 def _repeats_grouped_heads(
