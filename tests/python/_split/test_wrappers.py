@@ -51,12 +51,12 @@ def offloading_without_accumulation(job):
     copy_gradients = optimizer.copy_grads_in_partition
 
     def count_and_copy(*arguments):
-        count("accumulating copies", optimizer.gradient_accumulation_steps > 1)
+        count("copies")
+        count("replacing copies", optimizer.gradient_accumulation_steps == 1)
         copy_gradients(*arguments)
 
     optimizer.copy_grads_in_partition = count_and_copy
     job.train(engine, lambda x, _: error(engine(x), x))
-    assert optimizer.gradient_accumulation_steps == 1
 
 
 @pytest.mark.slow
@@ -65,7 +65,28 @@ def offloading_without_accumulation(job):
 def test_offloading_keeps_the_gradients_of_all_turns(launch, with_deepspeed):
     cases = [("ZeRO-2 offload", offloading_without_accumulation)]
     for _, [(split, plain, _)] in launch(compare, 2, cases):
-        assert split["accumulating copies"] > plain["accumulating copies"] == 0
+        assert split["copies"] > plain["copies"] == plain["replacing copies"]
+        assert split["replacing copies"] == 0
+
+
+def reductions_of_zero_1(job):
+    engine = job.wrap(gradient_clipping=0)
+    reduce_gradients = engine.optimizer.reduce_gradients
+
+    def count_and_reduce(**options):
+        count("reductions")
+        reduce_gradients(**options)
+
+    engine.optimizer.reduce_gradients = count_and_reduce
+    job.train(engine, lambda x, _: error(engine(x), x))
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+@pytest.mark.xdist_group("frameworks")
+def test_zero_1_reduces_only_after_the_last_turn(launch, with_deepspeed):
+    for _, [(split, plain, _)] in launch(compare, 2, [("ZeRO-1", reductions_of_zero_1)]):
+        assert split["reductions"] == plain["reductions"] == 3
 
 
 def partitions_of_gradients(job):

@@ -495,26 +495,21 @@ class DeepSpeedReducer(Reducer):
     def backward(self, loss: Tensor, is_last: bool) -> None:
         engine: Any = self._engine()
         _patches.deepspeed_timers.replace([], of=engine.engine_timers)
-        with _with_several_passes(engine):
-            if self._has_bucket:  # a weight may be in one bucket only once
-                self._has_bucket = False
-                with _accumulating(engine):
-                    engine.allreduce_gradients()
-            ending: TemporaryPatch
-            if not is_last or (self._outside and not self._ends_itself):
-                ending = _accumulating(engine)
-            else:
-                ending = _patches.deepspeed_reduction.replaced(self._ends_itself, of=engine)
-            with ending:
-                engine.backward(loss)
+        # It stays, since the script's own pass reduces the last bucket.
+        if getattr(engine.optimizer, "gradient_accumulation_steps", None) == 1:
+            _patches.deepspeed_accumulation.replace(2, of=engine.optimizer)
+        if self._has_bucket:  # a weight may be in one bucket only once
+            self._has_bucket = False
+            with _accumulating(engine):
+                engine.allreduce_gradients()
+        ending: TemporaryPatch
+        if not is_last or (self._outside and not self._ends_itself):
+            ending = _accumulating(engine)
+        else:
+            ending = _patches.deepspeed_reduction.replaced(self._ends_itself, of=engine)
+        with ending:
+            engine.backward(loss)
         self.before_return()
-
-
-def _with_several_passes(engine: Any) -> TemporaryPatch:
-    """Has ZeRO add to its gradients, which it would replace in a script without accumulation."""
-    if getattr(engine.optimizer, "gradient_accumulation_steps", None) != 1:
-        return contextlib.nullcontext()
-    return _patches.deepspeed_accumulation.replaced(2, of=engine.optimizer)
 
 
 def _accumulating(engine: Any) -> TemporaryPatch:
