@@ -4,6 +4,7 @@ import json
 import sys
 
 COMPARE = sys.executable, "-m", "seqsync.compare"
+TORCHRUN = sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"
 
 
 def contents(folder):

@@ -13,12 +13,11 @@ from pathlib import Path
 import pytest
 from support.processes import DEADLINE, until
 
-from compare.commands import COMPARE, report_in
+from compare.commands import COMPARE, TORCHRUN, report_in
 
 TRAINER = Path(__file__).with_name("trainer.py")
 X_VECTOR = Path(__file__).with_name("x_vector.py")
 MOCK_GPUS = Path(__file__).parents[1] / "mock_gpu/run"
-TORCHRUN = sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"
 
 
 @pytest.fixture

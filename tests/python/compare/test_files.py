@@ -1,8 +1,10 @@
 """No file that existed before seqsync-compare is lost, whichever program would change it."""
 
+import contextlib
 import os
 import re
 import signal
+import sqlite3
 import subprocess
 import sys
 from pathlib import Path
@@ -100,45 +102,57 @@ def test_it_lists_only_what_the_command_has_left(start, finish, place, out):
     assert (out / "log.txt").read_text() == "old\nmore\n"
 
 
-@pytest.mark.parametrize(
-    "code, verb",
-    [
-        ("import torch; torch.save({}, 'out/last.pt')", "overwrite"),
-        ("from safetensors.numpy import save_file; save_file({}, 'out/last.pt')", "overwrite"),
-        ("os.remove('out/step 9/model.pt')", "remove"),
-        ("shutil.rmtree('out', ignore_errors=True)", "remove"),
-        ("os.chdir('out'); open(b'last.pt', 'w')", "overwrite"),
-        ("os.truncate('out/last.pt', 0)", "overwrite"),
-        ("os.replace('out/log.txt', 'out/step 9/model.pt')", "overwrite"),
-    ],
-)
-def test_python_is_stopped_without_seccomp(start, finish, out, code, verb):
-    before = contents(out)
-    process = start(sys.executable, "-c", f"import os, shutil; {code}", under=WITHOUT_SECCOMP)
-    output = finish(process, 2)
-    assert contents(out) == before
-    assert "lacks the seccomp notifications" in output
-    assert re.search(f"stopped before it could {verb} .*--overwrite.* out/step 9", output)
+def test_without_seccomp_a_command_runs_only_if_that_is_allowed(start, finish, out):
+    command = "rm", "out/log.txt"
+    output = finish(start(*command, under=WITHOUT_SECCOMP), 64)
+    assert re.search("lacks the seccomp notifications.*--overwrite /", output)
+    assert (out / "log.txt").exists()
+    finish(start(*command, under=WITHOUT_SECCOMP, options=["--overwrite=/"]), 2)
+    assert not (out / "log.txt").exists()
 
 
-def test_a_harmless_command_runs_without_seccomp(start, finish, place, out):
+def test_a_process_with_other_mounts_is_stopped(start, finish, place, out):
+    if subprocess.run(["unshare", "--mount", "true"], capture_output=True).returncode:
+        pytest.skip("this user cannot make a mount namespace")
     before = contents(out)
-    code = (
-        "import os, shutil; shutil.copytree('out', 'part'); os.rename('part', 'whole'); "
-        "shutil.rmtree('whole'); open('out/log.txt', 'w'); os.system('echo > done')"
-    )
-    output = finish(start(sys.executable, "-c", code, under=WITHOUT_SECCOMP), 2)
-    assert output.count("lacks the seccomp notifications") == 1
-    assert "has written: done seqsync-compare:" in output and "stopped before" not in output
+    (place.folder / "bound").mkdir()
+    command = "mount --no-mtab --bind out bound && echo > 'bound/step 9/model.pt'"
+    assert "has other mounts" in finish(start("unshare", "--mount", "sh", "-c", command), 2)
     assert contents(out) == before
 
 
-def test_a_file_of_another_program_is_new_without_seccomp(start, finish, place, out):
-    if not int(subprocess.check_output(["stat", "--format=%W", out])):
-        pytest.skip("this file system does not record when a file was created")
-    code = "import os; os.system('cp out/last.pt part'); os.rename('part', 'whole')"
-    finish(start(sys.executable, "-c", code, under=WITHOUT_SECCOMP), 2)
-    assert (place.folder / "whole").read_bytes() == (out / "last.pt").read_bytes()
+@pytest.fixture(params=["delete", "wal"])
+def database(request, out):
+    """Returns the connection of another program, which has written one row."""
+    with contextlib.closing(sqlite3.connect(out / "runs.db", isolation_level=None)) as connection:
+        connection.executescript(f"pragma journal_mode={request.param}; create table t as select 1")
+        yield connection
+
+
+def querying(statement, mode="rw"):
+    connection = f"sqlite3.connect('file:out/runs.db?mode={mode}', uri=True)"
+    return sys.executable, "-c", f"import sqlite3; {connection}.executescript({statement!r})"
+
+
+def test_a_database_changes_only_if_that_is_allowed(start, finish, database):
+    command = querying("update t set [1] = 2")
+    output = finish(start(*command), 2)
+    assert database.execute("select * from t").fetchall() == [(1,)]
+    assert re.search("stopped before it could write into .* database.* out/runs.db", output)
+    finish(start(*command, options=["--overwrite=out/runs.db"]), 2)
+    assert database.execute("select * from t").fetchall() == [(2,)]
+
+
+def test_a_database_can_be_read(start, finish, database):
+    output = finish(start(*querying("select * from t", "ro")), 2)
+    assert "no optimizer" in output and "are back" not in output
+
+
+def test_an_old_lock_file_stops_no_run(start, finish, out):
+    (out / "cache.lock").write_text("123")
+    (out / "lock").touch()
+    command = "true 3<> out/cache.lock 4<> out/lock"
+    assert "no optimizer" in finish(start("sh", "-c", command), 2)
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
-"""Files are also safe from tasks that a service starts for the command, as Slurm's daemon does."""
+"""The guard misses tasks that a service starts, as Slurm's daemon does. So they must not run."""
 
 import json
+import os
 import socketserver
 import subprocess
 import sys
@@ -9,8 +10,6 @@ import threading
 import pytest
 
 from compare.commands import contents
-from seqsync.compare._guard.srun import why_unguarded
-from seqsync.compare.probe import GUARD_VARIABLE
 
 CLIENT = """
 import json, os, socket, sys
@@ -23,19 +22,17 @@ sys.stdout.write(link.makefile().read())
 @pytest.fixture
 def as_task(place):
     """Returns the command that has this process start Python code. Its tasks must end."""
-    changed_variables = {}
     tasks = []
 
     class Handler(socketserver.StreamRequestHandler):
         def handle(self):
             code, variables = json.loads(self.rfile.readline())
-            options = {"env": variables | changed_variables, "cwd": place.folder}
+            options = {"env": variables, "cwd": place.folder}
             command = [sys.executable, "-c", code]
             tasks.append(subprocess.Popen(command, stderr=self.request, **options))
             tasks[-1].wait(60)
 
-    def command_for(code, **variables):
-        changed_variables.update(variables)
+    def command_for(code):
         return sys.executable, "-c", CLIENT, str(server.server_address[1]), code
 
     with socketserver.TCPServer(("127.0.0.1", 0), Handler) as server:
@@ -50,38 +47,31 @@ def as_task(place):
     assert has_ended
 
 
-def test_a_task_is_stopped_before_it_harms_a_file(start, finish, out, as_task):
+def test_a_python_that_an_unknown_service_starts_runs_nothing(start, finish, out, as_task):
     before = contents(out)
-    output = finish(start(*as_task("open('out/log.txt', 'w'); open('out/last.pt', 'w')")), 2)
+    output = finish(start(*as_task("import os; os.system('rm -r out')")), 2)
     assert contents(out) == before
-    assert "stopped before it could overwrite" in output and "not from other native code" in output
+    assert "UNDECIDED: the plain run was stopped, since a service has started a process" in output
 
 
-def test_a_task_on_another_node_runs_nothing(start, finish, out, as_task):
-    before = contents(out)
-    command = as_task("open('out/new', 'w')", **{GUARD_VARIABLE: "of-another-node"})
-    assert "cannot protect your files from a process on" in finish(start(*command), 2)
-    assert contents(out) == before
+def test_such_a_python_runs_if_that_is_allowed(start, finish, out, as_task):
+    finish(start(*as_task("open('out/log.txt', 'w')"), options=["--overwrite=/"]), 2)
+    assert (out / "log.txt").read_text() == ""
 
 
 @pytest.mark.parametrize(
-    "words, reason",
+    "command, status, cause",
     [
-        ("-n 2 -J test --cpu-bind=none python train.py", None),
-        ("-l torchrun train.py", None),
-        ("--export=ALL,A=1 python train.py --export onnx", None),
-        ("--export NONE python train.py", "does not export"),
-        ("-n2 bash train.sh python", "no program of a Python"),
-        ("-l /bin/sh python", "no program of a Python"),
+        (["srun", "python", "train.py"], 64, "srun has a service start its processes"),
+        (["env", "srun", "python", "train.py"], 2, "it was about to start srun"),
+        (["sh", "-c", "ssh node-2 python train.py"], 2, "it was about to start ssh"),
     ],
 )
-def test_which_commands_of_srun_can_be_guarded(words, reason):
-    found = why_unguarded(["srun", *words.split()])
-    assert reason in found if reason else found is None
-
-
-def test_srun_is_found_behind_a_program_that_runs_it():
-    assert why_unguarded("salloc -N1 srun bash train.sh".split())
-    assert why_unguarded("timeout 1h /usr/bin/srun --export=NONE python train.py".split())
-    assert not why_unguarded("env A=1 srun python train.py".split())
-    assert not why_unguarded("python train.py --name srun".split())
+def test_the_client_of_a_service_does_not_start(start, finish, place, command, status, cause):
+    for name in "srun", "ssh":
+        (place.folder / name).write_text("#!/bin/sh\ntouch started\n")
+        (place.folder / name).chmod(0o755)
+    place.environment["PATH"] = f"{place.folder}{os.pathsep}{os.environ['PATH']}"
+    output = finish(start(*command), status)
+    assert cause in output and "srun -N1 -n1 seqsync-compare" in output
+    assert not (place.folder / "started").exists()

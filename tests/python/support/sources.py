@@ -49,10 +49,10 @@ FOREIGN = {
     "_launching.supervisor": "_exit",
     "run": "_exit",
     "compare": "_asdict _replace",
+    "compare._guard.limits": "_exit",
     "compare.probe._buffers": "_non_persistent_buffers_set",
     "compare.probe._graphs": "_input_metadata _raw_saved_tensors",  # it cannot import `compat`
     "compare.probe._names": "_hp_mapping",
-    "compare.probe._writes": "_exit",
     "compare.probe.recorder": "_exit",
     "_waits": "_replace",
 }

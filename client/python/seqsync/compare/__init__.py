@@ -7,7 +7,7 @@ The command's process imports no PyTorch:
     _progress.py   prints how far the runs have come
     _processes.py  finds and ends the processes of a run
     _guard/        keeps a run from harming the files that existed before it
-    files.py       finds the files that a run has written, if the guard cannot see them all
+    files.py       finds the files that a run has written, if the guard is turned off
     measures.py    the differences, times and peaks of runs
     _tensors.py    the differences of single tensors
     verdict.py     tells rounding from a fault, and names the fault

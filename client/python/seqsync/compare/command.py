@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, NoReturn
 from seqsync import _option_variables
 from seqsync.compare import _processes, measures, report, verdict
 from seqsync.compare._codec import CodecEffect
-from seqsync.compare._guard import srun
+from seqsync.compare._guard import limits
 from seqsync.compare._progress import ProgressLines
 from seqsync.compare.runs import FILE_LIST, CommandRun, Ending, Runner
 from seqsync.compare.verdict import RunVerdict, VerdictKind
@@ -65,7 +65,8 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
         action="append",
         default=[],
         metavar="PATH",
-        help="let the command overwrite or remove this file, or all in this folder; repeatable",
+        help="let the command overwrite or remove this file, or all in this folder; repeatable; "
+        "/ turns the protection of files off",
     )
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="with its launcher")
     options = parser.parse_args(arguments)
@@ -78,8 +79,8 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
             parser.error(f"--{name} is {value}, but must be at least 1")
     if problem := _problem_of_command(options.command) or _problem_of_report(options.report):
         parser.error(problem)
-    if Path("/") not in options.overwrite and (reason := srun.why_unguarded(options.command)):
-        parser.error(f"your files cannot be protected, since {reason}. {srun.REMEDY}")
+    if Path("/") not in options.overwrite and (reason := limits.why_unguarded(options.command)):
+        parser.error(f"your files cannot be protected, since {reason}: --overwrite /")
     return options
 
 
@@ -219,6 +220,7 @@ def _main(options: argparse.Namespace) -> int:
         folder = Path(tempfile.mkdtemp(prefix="seqsync-compare-"))
         progress = ProgressLines()
         progress.say(f"runs the command at least twice; its output goes to {folder}")
+        progress.say("turns off trackers, pushes to the Hugging Face Hub, and fsspec's uploads")
         runner = Runner(
             options.command,
             options.steps,

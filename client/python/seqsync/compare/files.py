@@ -1,7 +1,7 @@
 """Finds the folders that a command names, and the files that a run has written there.
 
 A trainer writes to its working folder, or to one that its arguments or its configuration file name.
-The search is for a run without seccomp, and also finds the files of other processes.
+The search is for a run without the guard, and also finds the files of other processes.
 """
 
 from __future__ import annotations

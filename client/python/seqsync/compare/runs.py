@@ -14,10 +14,11 @@ from pathlib import Path
 
 from seqsync import _option_variables
 from seqsync.compare import _processes, files, records
-from seqsync.compare._guard import reads, srun
+from seqsync.compare._guard import limits, reads
 from seqsync.compare._guard.copies import Copies
 from seqsync.compare._guard.guard import Created, Guard, Refusal
 from seqsync.compare._guard.saves import SaveWatch, written_mebibytes
+from seqsync.compare.probe import GUARD_VARIABLE, TRACKERS_VARIABLE, trackers
 from seqsync.compare.records import ProbeRequest, RankRecord, TensorsOfUpdate, Update
 
 FILE_LIST = "files.txt"  # in the folder of the runs
@@ -86,7 +87,6 @@ class Runner:
     overwritable: Sequence[Path] = ()  # the root folder turns the guard off
     holds_files: bool = False  # `folder` has the only copy of some file of the user's
     status: Callable[[str], None] | None = field(default=None, kw_only=True)  # for passing lines
-    _lacks_seccomp: bool = False
     _created: Created = field(default_factory=Created)
     _written: list[Path] = field(default_factory=list)
     _restored: list[Path] = field(default_factory=list)
@@ -124,7 +124,7 @@ class Runner:
         run.found = found
         written = run.written = self._written_files(guard, started)
         self._written += written
-        writer = name if self.sees_all_writes else f"{name} or another process"
+        writer = name if self.is_guarded else f"{name} or another process"
         self._list(f"The {writer} has written", written)
         self._list(f"The {name} has read these files of earlier runs", read)
         was_killed = _kills_for_memory() > kills_before
@@ -163,14 +163,12 @@ class Runner:
     def is_guarded(self) -> bool:
         return Path("/") not in self.overwritable
 
-    @property
-    def sees_all_writes(self) -> bool:
-        return self.is_guarded and not self._lacks_seccomp
-
     def _start(
         self, folder: Path, environment: dict[str, str], guard: Guard
     ) -> subprocess.Popen[bytes]:
-        def launch(variables: dict[str, str]) -> subprocess.Popen[bytes]:
+        variables = {GUARD_VARIABLE: "1" if self.is_guarded else ""}
+
+        def launch() -> subprocess.Popen[bytes]:
             return subprocess.Popen(
                 self.command,
                 env=environment | variables,
@@ -178,22 +176,12 @@ class Runner:
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,  # Ctrl-C reaches only this process
+                # This rules out vfork, which may keep the GIL from the guard until `execve` ends.
+                preexec_fn=lambda: None,
             )
 
         with (folder / "output.txt").open("ab") as output:
-            return guard.start(launch) if self.is_guarded else launch({})
-
-    def _note_partial_guard(self, guard: Guard) -> None:
-        if self._lacks_seccomp or not guard.is_partial:
-            return
-        self._lacks_seccomp = True
-        cause = "a service, such as Slurm, starts processes for the command"
-        if error := guard.seccomp_error:
-            cause = f"this system lacks the seccomp notifications of Linux 5.5 ({error.strerror})"
-        self.say(
-            f"{cause}. Your files are protected from Python code, torch.save and safetensors, but "
-            "not from other native code or programs such as rm"
-        )
+            return guard.start(launch) if self.is_guarded else launch()
 
     def _run_to_end(
         self, name: str, folder: Path, environment: dict[str, str], guard: Guard
@@ -210,7 +198,6 @@ class Runner:
         try:
             process = self._start(folder, environment, guard)
             ending = self._follow(name, process, folder, guard, saves)
-            self._note_partial_guard(guard)
             stopped = [x.pid for x in records.read_all(folder).values() if x.has_stopped]
             if still_open := saves.wait(stopped, self.timeout):
                 self.say(f"{name}: is ended with {files.first_of(still_open)} still open")
@@ -236,7 +223,7 @@ class Runner:
     def _written_files(self, guard: Guard, started: float) -> list[Path]:
         """Returns those in the working folder and in named folders first."""
         written = set(guard.written())
-        if not self.sees_all_writes:
+        if not self.is_guarded:
             written.update(files.written_since(self.command, started))
         found = [path for path in written if not path.is_relative_to(self.folder.resolve())]
         folders = [Path.cwd(), *files.named_folders(self.command)]
@@ -255,11 +242,10 @@ class Runner:
         activity: object = None
         while not guard.refusals:
             _processes.exit_if_signaled()
-            self._note_partial_guard(guard)
             if not shown:
                 saves.note_logs(lambda: bool(records.read_all(folder)))
             status = process.poll()  # before the records, which are then final
-            if not shown and srun.UNGUARDED in _end_of(folder / "output.txt"):
+            if not shown and limits.UNGUARDED in _end_of(folder / "output.txt"):
                 return Ending.FAILED  # The ranks on this node would wait for that process.
             ranks = records.read_all(folder)
             now = time.monotonic()
@@ -316,6 +302,9 @@ def _steps_of(ranks: dict[int, RankRecord]) -> int:
 def _environment(request: ProbeRequest, split: int | str | None) -> dict[str, str]:
     environment = {"PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1", **os.environ}
     environment[records.REQUEST_VARIABLE] = request.encoded()
+    logs = Path(request.folder, "trackers")
+    environment[TRACKERS_VARIABLE] = str(logs)
+    trackers.set_variables(environment, logs)  # also for a Python without seqsync
     for name in "SEQSYNC_SPLIT", "SEQSYNC_CP_SIZE", "SEQSYNC_VERIFY":
         environment.pop(name, None)
     if split:

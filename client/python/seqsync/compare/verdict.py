@@ -19,7 +19,8 @@ from typing import NamedTuple
 
 from seqsync.compare import _tensors, measures
 from seqsync.compare._codec import CodecEffect
-from seqsync.compare._guard.changes import Action
+from seqsync.compare._guard import limits
+from seqsync.compare._guard.changes import Action, OtherMountsError
 from seqsync.compare.measures import StepOfRun, difference
 from seqsync.compare.records import Projection
 from seqsync.compare.runs import TRACEBACK, CommandRun, Ending
@@ -94,6 +95,8 @@ def _obstacle(run: CommandRun) -> RunVerdict | None:
         return _undecided(f"the {run.name} has made no step within --timeout")
     if run.ending is Ending.OUT_OF_MEMORY:
         return _undecided(f"the {run.name} has run out of memory in step {run.steps + 1}")
+    if limits.UNGUARDED in run.output:
+        return _unguarded(run, "a service has started a process for it")
     if not run.is_complete and (files := _files_behind_error(run)):
         reason = (
             f"the {run.name} has failed before the end of step {run.steps + 1}. If its error is "
@@ -142,23 +145,34 @@ def _refused(run: CommandRun) -> RunVerdict:
     assert run.refusal
     _, change, error = run.refusal
     cause = getattr(error, "strerror", None) or type(error).__name__
+    if isinstance(error, OtherMountsError):
+        return _unguarded(run, "one of its processes has other mounts, as in a container")
     if not change:
         return _undecided(
             f"the {run.name} was stopped, since it was about to change a file whose name could not "
-            f"be read ({cause}). Give the command a new output folder, and turn the protection off "
-            "with --overwrite for the root folder"
+            f"be read ({cause}). To run it anyway, {limits.WITHOUT_PROTECTION}"
         )
+    if change.action is Action.START:
+        return _unguarded(run, f"it was about to start {change.path.name}")
     target = "an old folder" if change.path.is_dir() else "an old file that is too large to copy"
+    remedy = "Give the command a new output folder"
     if error:
         target = f"an old file that could not be copied ({cause})"
-    remedy = "Give the command a new output folder"
-    if change.action is Action.UPDATE:
-        remedy = "If the command only reads it, as a memory-mapped data set, open it read-only"
+    elif change.action is Action.UPDATE:
+        target = "an old file, such as a database or a memory-mapped data set"
+        remedy = "Open it read-only, or give the command a copy"
     reason = (
         f"the {run.name} was stopped before it could {change.action.value} {target}. Nothing is "
         f"lost. {remedy}, or allow the change with --overwrite and the path"
     )
     return RunVerdict(VerdictKind.UNDECIDED, reason, files=(change.path,))
+
+
+def _unguarded(run: CommandRun, cause: str) -> RunVerdict:
+    return _undecided(
+        f"the {run.name} was stopped, since {cause}. Your files cannot be protected from that. "
+        f"{limits.REMEDY}"
+    )
 
 
 def _resumed(run: CommandRun) -> RunVerdict:

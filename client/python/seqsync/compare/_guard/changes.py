@@ -1,20 +1,18 @@
-"""Says what a held system call or a call in Python would do, and to which files."""
+"""Says what a held system call would do, and to which files."""
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import enum
 import os
 import re
 import struct
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from seqsync.compare._guard.limits import SERVICE_CLIENTS
 from seqsync.compare._guard.seccomp import WRITE_FLAGS, HeldCall
-
-AUDIT_EVENTS = frozenset(
-    "open os.truncate os.remove os.rmdir os.rename os.link os.mkdir os.symlink".split()
-)
 
 _AT_FDCWD = -100
 _PATH_MAX = 4096
@@ -32,6 +30,7 @@ class Action(enum.Enum):
     OVERWRITE = "overwrite"
     REMOVE = "remove"
     RENAME = "rename"
+    START = "start"  # a program that has a service start processes
 
 
 class Change(NamedTuple):
@@ -39,10 +38,16 @@ class Change(NamedTuple):
     path: Path  # absolute, and without symbolic links among its folders
 
 
+class OtherMountsError(Exception):
+    """The caller's paths may mean other files than they do in this process."""
+
+
 def changes_of(call: HeldCall) -> list[Change]:  # noqa: C901 (one case for each system call)
     caller = _Caller(call.thread)
     first, second, third, fourth, fifth, _ = call.arguments
     match call.name:
+        case "execve":
+            return _starting(caller, first)
         case "open":
             return _opening(caller.path(first), second)
         case "openat":
@@ -79,36 +84,12 @@ def changes_of(call: HeldCall) -> list[Change]:  # noqa: C901 (one case for each
     return [Change(Action.CREATE, _entry(created))]
 
 
-def changes_of_event(event: str, arguments: tuple[Any, ...]) -> list[Change]:
-    """Returns the changes that one of `AUDIT_EVENTS` announces in this process."""
-    announced: tuple[Any, ...] = event, *arguments
-    match announced:
-        case "open", name, _, flags if flags & WRITE_FLAGS and not isinstance(name, int):
-            # `tempfile` names the folder here, and its opener then announces the file.
-            return [] if os.path.isdir(name) else _opening(_own_path(name), flags)
-        case "os.truncate", int(descriptor), _:
-            return [Change(Action.UPDATE, _target(Path(f"/proc/self/fd/{descriptor}")))]
-        case "os.truncate", name, _:
-            return _opening(_own_path(name), os.O_TRUNC)
-        case "os.remove" | "os.rmdir", name, folder:
-            return [Change(Action.REMOVE, _entry(_own_path(name, folder)))]
-        case "os.rename", source, target, source_folder, target_folder:
-            return _renaming(_own_path(source, source_folder), _own_path(target, target_folder))
-        case "os.link", source, target, source_folder, target_folder:
-            return _linking(_own_path(source, source_folder), _own_path(target, target_folder))
-        case ("os.mkdir", name, _, folder) | ("os.symlink", _, name, folder):
-            return [Change(Action.CREATE, _entry(_own_path(name, folder)))]
+def _starting(caller: _Caller, address: int) -> list[Change]:
+    with contextlib.suppress(OSError):  # A process that cannot be read is stopped at its writes.
+        program = caller.descriptor(_AT_FDCWD) / caller.text(address)
+        if program.name in SERVICE_CLIENTS and program.exists():  # `execvp` tries many folders.
+            return [Change(Action.START, _entry(program))]
     return []
-
-
-def changes_of_save(name: str | os.PathLike[str]) -> list[Change]:
-    """Returns the changes of a library that may write through a symbolic link, or replace it."""
-    path = _own_path(name)
-    return [Change(Action.OVERWRITE, _target(path)), Change(Action.OVERWRITE, _entry(path))]
-
-
-def _own_path(name: str | bytes | os.PathLike[str], folder: int = _AT_FDCWD) -> Path:
-    return Path("/proc/self", "cwd" if folder < 0 else f"fd/{folder}", os.fsdecode(name))
 
 
 def _opening(path: Path, flags: int) -> list[Change]:
@@ -145,6 +126,10 @@ def _entry(path: Path) -> Path:
     return _target(path.parent) / path.name
 
 
+def _mounts_of(process: str) -> list[str]:
+    return [os.readlink(f"{process}/{name}") for name in ("ns/mnt", "root")]
+
+
 class _Caller:
     """Reads the arguments of a call as its thread means them."""
 
@@ -159,8 +144,13 @@ class _Caller:
         number = ctypes.c_int(argument).value
         return Path(self._proc, "cwd" if number == _AT_FDCWD else f"fd/{number}")
 
+    def text(self, address: int) -> str:
+        return os.fsdecode(self.read(address, _PATH_MAX).partition(b"\0")[0])
+
     def path(self, address: int, folder: int = _AT_FDCWD) -> Path:
-        text = os.fsdecode(self.read(address, _PATH_MAX).partition(b"\0")[0])
+        text = self.text(address)
+        if _mounts_of(self._proc) != _mounts_of("/proc/self"):
+            raise OtherMountsError
         text = _STREAMS.get(text, text)
         text = re.sub(r"^/proc/(thread-)?self(?=/)|^/dev(?=/fd/)", self._proc, text)
         return self.descriptor(folder) / text

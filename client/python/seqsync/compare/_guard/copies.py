@@ -24,19 +24,14 @@ class Copies:
         self.old_files = folder / "old-files"
         self.new_files = folder / "new-files"  # what the run has written in their place
         self._copied: dict[Path, os.stat_result] = {}
-        self._to_restore: set[Path] = set()
         self._times: dict[Path, tuple[int, int]] = {}  # Trainer orders its checkpoints by them.
         self._bytes = 0
 
     def __contains__(self, path: Path) -> bool:
         return path in self._copied
 
-    def keep(self, path: Path, restores: bool) -> bool:
-        """Copies a file, a link or an empty folder once. Returns False if it is too large.
-
-        The first call decides on `restores`. A database updates its journal and then removes it,
-        and an old journal would corrupt it.
-        """
+    def keep(self, path: Path) -> bool:
+        """Copies a file, a link or an empty folder once. Returns False if it is too large."""
         if path not in self._copied:
             status = path.lstat()
             if status.st_size >= _FILE_BYTES_MAX or self._bytes > _TOTAL_BYTES_MAX:
@@ -45,10 +40,8 @@ class Copies:
                 _copy(path, _below(self.old_files, path))
             self._bytes += status.st_size + _ENTRY_BYTES
             self._copied[path] = status
-            if restores:
-                self._to_restore.add(path)
-                self._keep_times(path)
-                self._keep_times(path.parent)
+            self._keep_times(path)
+            self._keep_times(path.parent)
         return True
 
     def _keep_times(self, path: Path) -> None:
@@ -62,7 +55,7 @@ class Copies:
     def restore(self) -> list[Path]:
         """Returns the paths that it has put back. Any others are still among `changed()`."""
         restored = []
-        for path in filter(self._to_restore.__contains__, self.changed()):
+        for path in self.changed():
             with contextlib.suppress(OSError):
                 self._restore(path, self._copied[path])
                 restored.append(path)

@@ -3,38 +3,38 @@
 The command may do anything to the files that it has created, and may append to any file. Of another
 file, a small one is copied first. For a large one the system call stays held, and the run is ended.
 An error would not do, since trainers ignore errors when they remove old checkpoints.
+
+The run is also ended before it opens an old file to update it in place, as it would a database.
+Other programs may be writing to that too, and putting a copy back would undo their work.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
+import re
 import stat
 import tempfile
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from seqsync.compare._guard import births
 from seqsync.compare._guard.changes import Action, Change, changes_of
 from seqsync.compare._guard.copies import Copies
-from seqsync.compare._guard.questions import QuestionServer
-from seqsync.compare._guard.seccomp import Listener
-from seqsync.compare.probe import GUARD_VARIABLE
+from seqsync.compare._guard.seccomp import HeldCall, Listener
 
 Result = TypeVar("Result")
 
 _POLL_SECONDS = 0.1
 _PATHS_MAX = 100_000
 _SHARED_MEMORY = Path("/dev/shm")
+_BESIDE_DATABASE = re.compile(r"(.+)-(journal|wal|shm|lock)|(.+)/lock\.mdb")  # of SQLite and LMDB
 
 
 class Refusal(NamedTuple):
-    thread: int  # which waits in its system call, or the process that waits for an answer
+    thread: int  # which waits in its system call
     change: Change | None  # None if its arguments could not be read
     error: Exception | None = None
 
@@ -67,16 +67,6 @@ class Created(Paths):
     def __init__(self) -> None:
         super().__init__()
         self._old_inodes: set[int] = set()
-        self._copied = Paths()
-        self._since = time.time_ns()
-
-    def note_copy(self, path: Path) -> None:
-        """Notes an old file that may be put back, after which it would look new."""
-        self._copied.add(path)
-
-    def is_new(self, path: Path) -> bool:
-        """Returns whether any process has created the file since the tool began."""
-        return path not in self._copied and births.is_created_since(path, self._since)
 
     def note_link(self, source: Path) -> None:
         if not self.covers(source) and source.exists():
@@ -97,9 +87,6 @@ class Guard:
     def __init__(self, folder: Path, created: Created, allowed: Iterable[Path]) -> None:
         self.copies = Copies(folder)
         self.refusals: list[Refusal] = []
-        self.seccomp_error: OSError | None = None
-        self.is_partial = False  # Of some processes, it sees only what Python changes.
-        self._deciding = threading.Lock()
         self._created = created
         self._allowed = list(allowed)
         self._ignored = [folder.resolve(), Path("/proc"), Path("/sys"), *_compiler_caches()]
@@ -108,25 +95,15 @@ class Guard:
         self._is_ending = threading.Event()
         self._stack = contextlib.ExitStack()
 
-    def start(self, launch: Callable[[dict[str, str]], Result]) -> Result:
-        """Calls `launch` with the further environment variables that the command needs.
-
-        A filter can never be taken off a thread, so it gets a thread of its own.
-        """
-        server = QuestionServer()  # A process that a service starts, as for srun, has no filter.
-        self._stack.callback(server.close)
-        self._start_thread(lambda: self._serve_questions(server))
-        variables = {GUARD_VARIABLE: server.name}
+    def start(self, launch: Callable[[], Result]) -> Result:
+        """Calls `launch` in a thread of its own, since a filter can never be taken off a thread."""
         filtered = self._stack.enter_context(ThreadPoolExecutor(1))
-        try:
-            listener = filtered.submit(Listener).result()
-        except OSError as error:
-            self.seccomp_error = error
-            self.is_partial = True
-            return launch(variables)
+        listener = filtered.submit(Listener).result()
         self._stack.callback(listener.close)
-        self._start_thread(lambda: self._serve_calls(listener))
-        return filtered.submit(launch, variables).result()
+        serving = threading.Thread(target=self._serve_calls, args=(listener,))
+        serving.start()
+        self._stack.callback(serving.join)
+        return filtered.submit(launch).result()
 
     def close(self) -> None:
         self._is_ending.set()
@@ -142,42 +119,26 @@ class Guard:
                     files.add(file)
         return files.existing()
 
-    def _start_thread(self, serve: Callable[[], None]) -> None:
-        serving = threading.Thread(target=serve)
-        serving.start()
-        self._stack.callback(serving.join)
-
     def _serve_calls(self, listener: Listener) -> None:
         while not self._is_ending.is_set():
             if not (call := listener.next_call(_POLL_SECONDS)):
                 continue
-            if not (refusal := self._refusal_of(call.thread, functools.partial(changes_of, call))):
+            if not (refusal := self._refusal_of(call)):
                 listener.allow(call)
             elif listener.is_waiting(call):
                 self.refusals.append(refusal)
 
-    def _serve_questions(self, server: QuestionServer) -> None:
-        while not self._is_ending.is_set():
-            if not (question := server.next_question(_POLL_SECONDS)):
-                continue
-            self.is_partial = True
-            if refusal := self._refusal_of(question.pid, question.changes.copy):
-                self.refusals.append(refusal)
-            else:
-                server.allow(question)
-
-    def _refusal_of(self, thread: int, read_changes: Callable[[], list[Change]]) -> Refusal | None:
+    def _refusal_of(self, call: HeldCall) -> Refusal | None:
         change = None
         try:
-            changes = [each for each in read_changes() if not self._is_ignored(each.path)]
-            with self._deciding:
-                for change in changes:
-                    if not self._permits(change):
-                        return Refusal(thread, change)
-                for change in changes:
-                    self._note(change)
+            changes = [each for each in changes_of(call) if not self._is_ignored(each.path)]
+            for change in changes:
+                if not self._permits(change):
+                    return Refusal(call.thread, change)
+            for change in changes:
+                self._note(change)
         except Exception as error:  # such as a full disk; the call must not go on unchecked
-            return Refusal(thread, change, error)
+            return Refusal(call.thread, change, error)
         return None
 
     def _is_ignored(self, path: Path) -> bool:
@@ -187,17 +148,17 @@ class Guard:
 
     def _permits(self, change: Change) -> bool:
         action, path = change
-        if action in (Action.CREATE, Action.APPEND, Action.LINK) or self._created.has_all_of(
-            change
-        ):
+        if action is Action.START:
+            return False
+        if action in (Action.CREATE, Action.APPEND, Action.LINK):
             return True
-        if any(map(path.is_relative_to, self._allowed)):
+        if self._created.has_all_of(change) or not os.path.lexists(path):
             return True
-        if action is Action.UPDATE and path.parent == _SHARED_MEMORY:
+        database = _database_of(path)
+        if any(map((database or path).is_relative_to, self._allowed)) or path in self._allowed:
             return True
-        if not os.path.lexists(path):
-            return True
-        if self.is_partial and self._created.is_new(path):  # such as the output of a compiler
+        # Even a reader updates the files beside a database. A writer is stopped at the main one.
+        if action is Action.UPDATE and (database or path.parent == _SHARED_MEMORY):
             return True
         mode = path.lstat().st_mode
         if stat.S_ISDIR(mode):
@@ -207,9 +168,9 @@ class Guard:
                 return True
         elif not stat.S_ISREG(mode) and not stat.S_ISLNK(mode):  # a device, a pipe or a socket
             return True
-        self._created.note_copy(path)
-        # Other programs may be writing to a database too, so that is not put back.
-        return self.copies.keep(path, restores=action is not Action.UPDATE)
+        if action is Action.UPDATE and path not in self.copies and _has_data(path):
+            return False
+        return self.copies.keep(path)
 
     def _note(self, change: Change) -> None:
         action, path = change
@@ -222,6 +183,19 @@ class Guard:
             self._created.add(path)
         if not exists or (action is not Action.CREATE and not os.path.isdir(path)):
             self._written.add(path)
+
+
+def _database_of(path: Path) -> Path | None:
+    """Returns the database whose journal or table of locks is at `path`."""
+    if not (match := _BESIDE_DATABASE.fullmatch(str(path))):
+        return None
+    database = Path(match[1] or f"{match[3]}/data.mdb")
+    return database if database.is_file() else None
+
+
+def _has_data(path: Path) -> bool:
+    """Caches have lock files, which some libraries open for an update and fill with their ID."""
+    return path.lstat().st_size > 0 and path.suffix != ".lock"
 
 
 def _files_at(path: Path) -> Iterator[Path]:

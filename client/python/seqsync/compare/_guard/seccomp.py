@@ -3,6 +3,8 @@
 `torch.save` and safetensors write from C++ and Rust, and a launcher may be a shell script. A filter
 sees all of them, is inherited by every child, and needs no root. See seccomp_unotify(2). libseccomp
 is missing in most images for training, so this module makes the few calls itself.
+
+The start of a program is held too, since some programs have a service do their work.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ _MACHINES = {
         seccomp=317,
         calls={
             2: "open",
+            59: "execve",
             76: "truncate",
             77: "ftruncate",
             82: "rename",
@@ -63,6 +66,7 @@ _MACHINES = {
             45: "truncate",
             46: "ftruncate",
             56: "openat",
+            221: "execve",
             276: "renameat2",
             437: "openat2",
         },

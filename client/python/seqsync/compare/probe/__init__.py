@@ -15,7 +15,8 @@ imports `seqsync.torch`.
     _dropout.py    turns dropout off, if the command asks for that
     _rounding.py   adds errors of the size of rounding, if the command asks for that
     _nodes.py      divides the ranks between two daemons, if the command asks for that
-    _writes.py     asks the guard before a file is changed, if this process lacks the filter
+    trackers.py    turns experiment trackers off
+    _stores.py     keeps the run from changing the Hugging Face Hub and other remote stores
 """
 
 from __future__ import annotations
@@ -24,24 +25,28 @@ import contextlib
 import functools
 import os
 import random
+from pathlib import Path
 from types import ModuleType
 
 from seqsync._patching import after_import
 from seqsync._process_tree import RANK_VARIABLES
+from seqsync.compare._guard import limits
+from seqsync.compare.probe import _stores, trackers
 
-GUARD_VARIABLE = "_SEQSYNC_COMPARE_GUARD"  # names the guard's socket, if it has one
+GUARD_VARIABLE = "_SEQSYNC_COMPARE_GUARD"  # says that each process must have the guard's filter
+TRACKERS_VARIABLE = "_SEQSYNC_COMPARE_TRACKERS"  # names the folder to which trackers may log
 
 
 @functools.cache  # In a virtual environment, Python may run a .pth file twice.
 def install() -> None:
+    if os.environ.get(GUARD_VARIABLE):
+        limits.exit_unless_filtered()
+    trackers.turn_off(Path(os.environ[TRACKERS_VARIABLE]))
+    _stores.make_read_only()
     seed = _seed()
     random.seed(seed)
     after_import("numpy.random", lambda module: module.seed(seed))
     after_import("torch", functools.partial(_watch, seed))
-    if socket_name := os.environ.get(GUARD_VARIABLE):
-        from seqsync.compare.probe import _writes
-
-        _writes.install(socket_name)
 
 
 def _seed() -> int:
