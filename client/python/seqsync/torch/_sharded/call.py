@@ -31,7 +31,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._plan.tables import Tables
 from seqsync.torch._sharded.placement import Basis, Placement
-from seqsync.torch._transport.memory import Digest
+from seqsync.torch._transport.memory import Digest, checksums
 
 if TYPE_CHECKING:
     from seqsync.torch._sharded.lone_reads.reads import Reads
@@ -86,6 +86,14 @@ class RunningTurn(NamedTuple):
     weights: Sequence[Tensor]  # all that the call can reach
     stop: Callable[[str], None]  # raises if the call can begin again without turns, for this cause
     is_discarded: bool = False  # it is a backward pass with zeros, which only runs the hooks
+
+
+class _Export(NamedTuple):
+    """A copy of a sharded tensor, whose memory the model has got through NumPy or DLPack."""
+
+    copy: Tensor
+    checksum: list[int]
+    place: str
 
 
 class _Running(threading.local):
@@ -162,6 +170,7 @@ class SplitCall(Call):
         self.deferred_head: tuple[int, int] | None = None  # its shape, unless it was computed
         self.script_stack = script_stack()
         self.gathered_afterwards = 0  # bytes
+        self._exports: list[_Export] = []
         self._memo: dict[Hashable, Any] = {}
         owner = self.group, self.group.rank, self.group.size  # these change in an elastic job
         if self.runtime.tables.owner != owner or self.runtime.tables.is_full:
@@ -278,7 +287,35 @@ class SplitCall(Call):
             ("blocks", length), lambda: self.placement(Runs.blocks(length, self.group.size))
         )
 
+    @compat.unrecorded
+    def watch_export(self, name: str, copy: Tensor) -> Tensor:
+        """Returns `copy` for the operator `name`, which gives out its memory."""
+        self._exports = self._check_exports(only_unused=True)
+        place = f"{name}() at {source_line()}"
+        self._exports.append(_Export(copy.detach(), checksums([copy]), place))
+        return copy
+
+    @compat.unrecorded
+    def _check_exports(self, only_unused: bool = False) -> list[_Export]:
+        """Raises if a write has gone to a copy. Returns the copies that may still get one."""
+        in_use = []
+        for export in self._exports:
+            is_in_use = not compat.owns_storage(export.copy)
+            if not (only_unused and is_in_use) and checksums([export.copy]) != export.checksum:
+                refuse(
+                    f"the result of {export.place} is written, which its tensor would miss",
+                    "write to the tensor with PyTorch, or copy the array first",
+                )
+            if is_in_use:
+                in_use.append(export)
+        return in_use
+
+    def after_backward(self) -> None:
+        self._exports = self._check_exports()
+        super().after_backward()
+
     def end(self, loss: Tensor | None) -> None:
+        self._exports = self._check_exports()
         super().end(loss)
         if self.runtime.tables.is_full:  # they now last only as long as this call
             self.runtime.tables = Tables()

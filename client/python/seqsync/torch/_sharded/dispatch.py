@@ -218,7 +218,7 @@ def _run(
     if is_collective or op.name in _NEED_MEMORY:
         for x in sharded:
             if _exports_a_copy(op, x):
-                return op.run(full_tensor(x).clone())
+                return op.run(op.call.watch_export(op.name, full_tensor(x).clone()))
             views.make_whole(x)
 
     may_use_rule = op.kwargs.get("out") is None and (has_shards or may_split())
@@ -298,7 +298,9 @@ def _warn_of_collective(op: Op) -> None:
 
 def _exports_a_copy(op: Op, x: Sharded) -> bool:
     """Whether `x` must stay split, as another layout would change what a checkpoint recomputes."""
-    return op.name in _EXPORTS and x.family is not None and x.family.root.local.requires_grad
+    if op.name not in _EXPORTS or x.family is None or not x.family.root.local.requires_grad:
+        return False
+    return running.call is not None or compat.in_backward() or compat.in_checkpoint()
 
 
 def _disabled(rule: Rule | None) -> Rule | None:

@@ -19,11 +19,17 @@ from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.lone_reads import reads
 from seqsync.torch._sharded.tensor import ViewFamily, version_of
+from seqsync.torch._transport.memory import checksums
 
 
 class Copy(NamedTuple):
     whole: Tensor
-    version: int | None  # when it was made
+    marks: object  # `_marks_of_writes` when it was made
+
+
+def _marks_of_writes(x: Tensor) -> object:
+    """Returns what a write to `x` changes. PyTorch counts none that goes through NumPy."""
+    return compat.version(x), compat.unrecorded(checksums)([x]) if x.is_cpu else None
 
 
 class ScriptHook:
@@ -46,7 +52,7 @@ class ScriptHook:
             self._diverge()
 
     def add_copy(self, family: ViewFamily, whole: Tensor) -> None:
-        self.copies[family] = Copy(whole, compat.version(whole))
+        self.copies[family] = Copy(whole, _marks_of_writes(whole))
         self._diverge()
 
     def before_entry(self, log: list[Any]) -> None:
@@ -73,7 +79,7 @@ class ScriptHook:
         written = {
             family: copy.whole
             for family, copy in self.copies.items()
-            if compat.version(copy.whole) != copy.version
+            if _marks_of_writes(copy.whole) != copy.marks
         }
         is_replaced = list(map(id, results)) != list(map(id, self._tensors))
         is_written = list(map(version_of, self._tensors)) != self._versions
