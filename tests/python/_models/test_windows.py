@@ -18,7 +18,7 @@ from transformers.models.qwen2_5_vl import modeling_qwen2_5_vl as qwen
 
 import seqsync.torch
 from seqsync.torch._internals import versions
-from seqsync.torch._models.transformers import attention_functions, sources, window_loops
+from seqsync.torch._models.transformers import attention_functions, window_loops
 
 pytestmark = pytest.mark.slow
 SIZES = {"hidden_size": 32, "intermediate_size": 32, "patch_size": 2}
@@ -89,11 +89,9 @@ def in_a_later_release(folder, old, new):
     names = vars(qwen) | {"__file__": str(path)}
     exec(compile(path.read_text(), path, "exec"), names)
     qwen.Qwen2_5_VLVisionAttention.forward = names["forward"]
-    versions.NEWEST_TESTED["transformers"] = "4.0"
-    sources.path_of = lambda model: str(path)  # the known models have changed too
     with warned() as texts:
         attempts = compare(tower())
-    return attempts, [text for text in texts if "is newer than" not in text]
+    return attempts, texts
 
 
 @pytest.mark.prerelease
@@ -159,8 +157,9 @@ def test_all_loops_of_the_library_are_known():
 
 @needs("transformers", versions.NEWEST_TESTED["transformers"], "these models")
 def test_each_digest_is_that_of_its_model():
-    for loop in window_loops._LOOPS:
-        assert loop.digest in window_loops._loops_in(sources.path_of(loop.model)).values(), loop
+    for loop in window_loops.LOOPS:
+        path = f"{transformers.__path__[0]}/models/{loop.model}/modeling_{loop.model}.py"
+        assert loop in [window_loops._loop_at(path, x) for x in window_loops._loops_in(path)]
 
 
 class Pooling(nn.Linear):

@@ -7,6 +7,7 @@ several calls away from the function that a shortcut replaces:
     in_functions(modeling_llama.eager_attention_forward)    # "my_repeat at train.py:12"
 
 So the search follows wrappers, closures, and the global names in the source of model code.
+Before a shortcut, an edit of transformers' own files counts as the script's code too.
 """
 
 from __future__ import annotations
@@ -45,6 +46,9 @@ _MODEL_CODE = (
     "transformers.masking_utils",
     "transformers.models.",
 )
+# Its global variables also hold the kernels, so the search follows only the functions it defines.
+_FLASH_CODE = "transformers.modeling_flash_attention_utils"
+_FLASH_LOADER = "lazy_import_flash_attention"  # which only chooses the kernel
 _BASES = {*PreTrainedModel.__mro__, *GenerationMixin.__mro__}
 _OUTSIDE_FORWARD = {"__init__", "_init_weights", "reset_parameters", "extra_repr", "generate"}
 # The module and the name of each table of functions, and the option that chooses from it.
@@ -66,7 +70,8 @@ class _Binding(NamedTuple):
 class _Search:
     """One walk through all that some functions are, wrap or call."""
 
-    def __init__(self, functions: Sequence[object]) -> None:
+    def __init__(self, functions: Sequence[object], finds_edits: bool = False) -> None:
+        self._finds_edits = finds_edits
         self._bindings: list[_Binding] = []
         self._seen: dict[int, object] = {}  # keeps the objects alive, so that their ids stay unique
         self.found = self._walk(list(functions))  # the name of the script's code, if there is any
@@ -90,24 +95,34 @@ class _Search:
                 pending.append(function.__func__)
             elif isinstance(function, FunctionType):
                 home = sources.home(function)
-                if not _is_library(home):
+                if not _is_library(home) or self._is_edited(function, home):
                     code = function.__code__
                     return f"{code.co_name} at {code.co_filename}:{code.co_firstlineno}"
                 pending += closure_of(function)
-                if home.startswith(_MODEL_CODE):
-                    pending += self._read_globals(function)
+                if home.startswith(_MODEL_CODE) or home == _FLASH_CODE:
+                    pending += self._read_globals(function, only_own=home == _FLASH_CODE)
             elif not isinstance(function, type | nn.Module):
                 if not _is_library(type(function).__module__):
                     return type(function).__name__
                 pending.append(getattr(function, "__dict__", {}).get("__wrapped__"))
         return None
 
-    def _read_globals(self, function: FunctionType) -> Iterator[object]:
+    def _is_edited(self, function: FunctionType, home: str) -> bool:
+        if not self._finds_edits or not home.startswith("transformers."):
+            return False
+        if function.__code__.co_name == "<lambda>":  # a part of the function that has made it
+            return False
+        return home.startswith((*_MODEL_CODE, _FLASH_CODE)) and not sources.is_released(function)
+
+    def _read_globals(self, function: FunctionType, only_own: bool) -> Iterator[object]:
         """Yields the present values of the global names in `function`, such as `F.softmax`."""
         definition = sources.definition_of(function)
         if definition is None:
             return
+        file = function.__code__.co_filename
         for *path, name in definition.references:
+            if only_own and (path or name == _FLASH_LOADER or not sources.defines(file, name)):
+                continue
             namespace = _namespace(function, path) if path else function.__globals__
             if namespace is None:
                 continue
@@ -133,6 +148,11 @@ def in_functions(*functions: object) -> str | None:
     return _Search(functions).found
 
 
+def in_replaced(*functions: object) -> str | None:
+    """Does the same for functions that a shortcut replaces, and so also finds edited sources."""
+    return _Search(functions, finds_edits=True).found
+
+
 def in_shared_functions(call: SplitCall, *functions: object) -> str | None:
     """Does the same for functions that many layers share, with one search for each split call.
 
@@ -140,14 +160,14 @@ def in_shared_functions(call: SplitCall, *functions: object) -> str | None:
     """
 
     def search_once() -> _Search | None:
-        search = _Search(functions)
+        search = _Search(functions, finds_edits=True)
         # The call must not keep the script's code, which may hold tensors of the call's graph.
         return None if search.found else search
 
     clean = call.memo(("script code", *map(id, functions)), search_once)
     if clean is not None and clean.is_current():
         return None
-    return in_functions(*functions)
+    return in_replaced(*functions)
 
 
 def in_forward(call: SplitCall, module: nn.Module, *children: nn.Module) -> str | None:

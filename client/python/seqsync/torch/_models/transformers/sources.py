@@ -1,33 +1,36 @@
-"""Reads the definitions of library functions from their source files.
+"""Tells whether a function of transformers has a source for which a shortcut is right.
 
-transformers copies code between its models instead of sharing it. Comparing sources lets a shortcut
-that is right for one model serve all copies, and no function that differs:
+An editable install or a fork may have changed any function, so the installed files prove nothing.
+released_sources.py has a digest of each function in each supported release. transformers copies
+code between its models instead of sharing it, and a shortcut serves all copies:
 
     is_copy(MistralMLP.forward, "llama", "LlamaMLP.forward")    # True
 
-A function whose source differs or is missing is no copy, and runs under the ordinary rules.
-script_code.py finds patches of the global names in a source. But two things are trusted: that a
-file has the code that Python has loaded, and that the known model, here Llama, still suits the
-shortcut. An untested version draws a warning. Only `verify` catches an edit of that model's file.
+A function whose source is unknown or missing runs itself, under the ordinary rules. script_code.py
+follows the global names in a source. It is trusted that a file has the code that Python has loaded.
 """
 
 from __future__ import annotations
 
 import ast
 import functools
+import hashlib
 from collections.abc import Iterator
 from pathlib import Path
 from types import FunctionType
 from typing import NamedTuple
 
-import transformers
+from seqsync.errors import warn
+from seqsync.torch._models.transformers.released_sources import DIGESTS
+
+_LABELS = {digest: label for label, digests in DIGESTS.items() for digest in digests.split()}
 
 
 class Definition(NamedTuple):
     """What the source of a function says."""
 
     name: str  # with that of its class, if it is a method
-    text: str  # equal for copies that differ only in comments, annotations and defaults
+    digest: str  # equal for copies that differ only in comments, annotations and decorators
     references: frozenset[tuple[str, ...]]  # such as ("nn", "functional", "softmax")
     strings: frozenset[str]  # its string literals
 
@@ -60,33 +63,55 @@ def definition_of(function: object) -> Definition | None:
     return _definitions(code.co_filename).get(code.co_firstlineno)
 
 
-def is_copy(function: object, model: str, name: str) -> bool:
-    """Returns whether transformers defines `function` with the source of `name` of `model`."""
-    function = undecorated(function)
-    if not home(function).startswith("transformers.models."):
-        return False
+def label_of(digest: str) -> str | None:
+    """Returns the key under which released_sources.py has `digest`, if a release has it."""
+    return _LABELS.get(digest)
+
+
+def is_released(function: FunctionType) -> bool:
+    """Returns whether a supported release has `function`. If not, it warns once."""
     definition = definition_of(function)
-    return definition is not None and definition.text == _text_of(model, name)
+    if definition is not None and definition.digest in _LABELS:
+        return True
+    code = function.__code__
+    name = definition.name if definition else code.co_name
+    warn(
+        f"{name} at {code.co_filename}:{code.co_firstlineno} differs from the releases of "
+        "transformers that this seqsync knows, so it runs without seqsync's shortcut; that may "
+        "need more time and memory; if you have not edited it, upgrade seqsync",
+        key=("unknown source", code.co_filename, name),
+    )
+    return False
 
 
-def path_of(model: str) -> str:
-    """Returns the file that defines `model`, which this version of the library may lack."""
-    return str(Path(transformers.__file__).parent / "models" / model / f"modeling_{model}.py")
+def is_copy(function: object, model: str, name: str) -> bool:
+    """Returns whether `function` has the source of `name` of `model`, as in some release."""
+    function = undecorated(function)
+    if not isinstance(function, FunctionType):
+        return False
+    definition = definition_of(function) if is_of_model(function) else None
+    if definition is None:
+        return False
+    is_namesake = definition.name.lower().endswith(name.lower().removeprefix(model))
+    if is_namesake and not is_released(function):
+        return False
+    return label_of(definition.digest) == f"{model} {name}"
 
 
-@functools.lru_cache(32)
-def _text_of(model: str, name: str) -> str | None:
-    """Returns the text of a function of `model`, without importing that model."""
-    for definition in _definitions(path_of(model)).values():
-        if definition.name == name:
-            return definition.text
-    return None
+def is_of_model(function: object) -> bool:
+    return home(function).startswith("transformers.models.")
+
+
+@functools.lru_cache(1024)
+def defines(path: str, name: str) -> bool:
+    """Returns whether a file defines a function `name` outside its classes."""
+    return any(definition.name == name for definition in _definitions(path).values())
 
 
 @functools.lru_cache(128)
 def _definitions(path: str) -> dict[int, Definition]:
     """Returns the functions of a file by their first line."""
-    return {line: _describe(name, node) for line, name, node in functions_in(path)}
+    return {line: describe(name, node) for line, name, node in functions_in(path)}
 
 
 def functions_in(path: str) -> Iterator[tuple[int, str, ast.FunctionDef]]:
@@ -95,6 +120,10 @@ def functions_in(path: str) -> Iterator[tuple[int, str, ast.FunctionDef]]:
         tree = ast.parse(Path(path).read_bytes())
     except OSError:
         return
+    yield from functions_of(tree)
+
+
+def functions_of(tree: ast.AST) -> Iterator[tuple[int, str, ast.FunctionDef]]:
     for parent in ast.walk(tree):
         prefix = f"{parent.name}." if isinstance(parent, ast.ClassDef) else ""
         for node in ast.iter_child_nodes(parent):
@@ -103,9 +132,12 @@ def functions_in(path: str) -> Iterator[tuple[int, str, ast.FunctionDef]]:
                 yield line, prefix + node.name, node
 
 
-def _describe(name: str, function: ast.FunctionDef) -> Definition:
-    body = function.body[1:] if ast.get_docstring(function) else function.body
-    parameters = [parameter.arg for parameter in function.args.args]
+def body_of(function: ast.FunctionDef) -> list[ast.stmt]:
+    return function.body[1:] if ast.get_docstring(function) else function.body
+
+
+def describe(name: str, function: ast.FunctionDef) -> Definition:
+    body = body_of(function)
     references = set()
     strings = set()
     for statement in body:
@@ -114,8 +146,31 @@ def _describe(name: str, function: ast.FunctionDef) -> Definition:
                 references.add(reference)
             elif isinstance(node, ast.Constant) and isinstance(node.value, str):
                 strings.add(node.value)
-    text = "\n".join([*parameters, *map(ast.dump, body)])
-    return Definition(name, text, frozenset(references), frozenset(strings))
+    digest = digest_of([function.name, function.args, body])
+    return Definition(name, digest, frozenset(references), frozenset(strings))
+
+
+def digest_of(tree: object) -> str:
+    """Returns a checksum of a syntax tree, or of a list of these."""
+    return hashlib.sha256(_text(tree).encode()).hexdigest()[:10]
+
+
+def _text(tree: object) -> str:
+    """Unlike `ast.dump`, this is equal in all versions of Python, and has no annotations."""
+    if isinstance(tree, list):
+        return f"[{','.join(map(_text, tree))}]"
+    if isinstance(tree, ast.Constant):
+        return ascii(tree.value)
+    if isinstance(tree, ast.JoinedStr):  # in which Python 3.12 may have empty strings
+        return "f" + _text([x for x in tree.values if getattr(x, "value", None) != ""])
+    if not isinstance(tree, ast.AST):
+        return ascii(tree)
+    fields = (
+        f"{name}={_text(value)}"
+        for name, value in ast.iter_fields(tree)
+        if value not in (None, []) and name not in ("annotation", "returns")
+    )
+    return f"{type(tree).__name__}({','.join(fields)})"
 
 
 def _dotted_name(node: ast.AST) -> tuple[str, ...]:

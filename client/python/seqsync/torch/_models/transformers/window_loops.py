@@ -10,32 +10,28 @@ from __future__ import annotations
 
 import ast
 import functools
-import re
-import zlib
 from types import FunctionType
 from typing import NamedTuple, cast
 
-from seqsync.torch._internals import versions
 from seqsync.torch._models.transformers import sources
 
 BOUNDS = "cu_seqlens"
 
 
 class Loop(NamedTuple):
-    """Describes one form of the loop."""
+    """Describes one form of the loop. released_sources.py has its digests."""
 
     model: str  # that has it
-    digest: int  # of its tree in the newest tested version
     keeps_weights: bool  # of attention, which the module then returns
 
 
-_LOOPS = (
-    Loop("qwen2_vl", 0x0CE188DA, keeps_weights=False),
-    Loop("hunyuan_vl", 0x7E4F855A, keeps_weights=False),
-    Loop("cosmos3_edge", 0x53065DEA, keeps_weights=False),
-    Loop("video_llama_3", 0x9F260F08, keeps_weights=True),
-    Loop("lfm3_vl", 0x2CC1B32A, keeps_weights=True),
-    Loop("radio", 0xF068E0CF, keeps_weights=True),
+LOOPS = (
+    Loop("qwen2_vl", keeps_weights=False),
+    Loop("hunyuan_vl", keeps_weights=False),
+    Loop("cosmos3_edge", keeps_weights=False),
+    Loop("video_llama_3", keeps_weights=True),
+    Loop("lfm3_vl", keeps_weights=True),
+    Loop("radio", keeps_weights=True),
 )
 _ATTENTION = "attention_interface"
 _OPTIONS = "attention_mask", "dropout", "is_causal", "scaling"
@@ -52,7 +48,7 @@ def has_loop(forward: object) -> bool:
     function = sources.undecorated(forward)
     if not isinstance(function, FunctionType) or BOUNDS not in function.__code__.co_varnames:
         return False
-    if not sources.home(function).startswith("transformers.models."):
+    if not sources.is_of_model(function):
         return False
     return function.__code__.co_firstlineno in _loops_in(function.__code__.co_filename)
 
@@ -65,31 +61,28 @@ def loop_of(forward: object) -> Loop | None:
     return _loop_at(code.co_filename, code.co_firstlineno)
 
 
-@functools.lru_cache(128)
 def _loop_at(path: str, line: int) -> Loop | None:
-    """An earlier version may have other forms, which its copy of each known model shows."""
-    is_tested = versions.is_between("transformers", "0.0", versions.NEWEST_TESTED["transformers"])
-    if digest := _loops_in(path).get(line):
-        for loop in _LOOPS:
-            if digest == loop.digest:
-                return loop
-            if is_tested and digest in _loops_in(sources.path_of(loop.model)).values():
-                return loop
-    return None
+    label = sources.label_of(_loops_in(path)[line])
+    return next((loop for loop in LOOPS if label == f"{loop.model} loop"), None)
 
 
 @functools.lru_cache(32)
-def _loops_in(path: str) -> dict[int, int]:
-    """Returns the digest of each loop in a file, or 0, by the first line of its function."""
-    found: dict[int, int] = {}
-    for line, _, function in sources.functions_in(path):
-        for node in ast.walk(function):
-            if isinstance(node, ast.If) and _is_choice_of_loop(node):
-                if _uses_of_windows(node) == _uses_of_windows(function):
-                    found[line] = _digest(ast.Module(node.orelse, []))
-            elif isinstance(node, ast.For | ast.ListComp) and _attention_calls(node):
-                found.setdefault(line, 0)
-    return found
+def _loops_in(path: str) -> dict[int, str]:
+    """Returns the digest of each loop in a file, or "", by the first line of its function."""
+    digests = {line: digest_of_loop(function) for line, _, function in sources.functions_in(path)}
+    return {line: digest for line, digest in digests.items() if digest is not None}
+
+
+def digest_of_loop(function: ast.FunctionDef) -> str | None:
+    """Returns None if `function` has no loop, and "" if it has one in an unknown place."""
+    digest = None
+    for node in ast.walk(function):
+        if isinstance(node, ast.If) and _is_choice_of_loop(node):
+            if _uses_of_windows(node) == _uses_of_windows(function):
+                digest = _digest(ast.Module(node.orelse, []))
+        elif isinstance(node, ast.For | ast.ListComp) and _attention_calls(node):
+            digest = digest or ""
+    return digest
 
 
 def _attention_calls(tree: ast.AST) -> list[ast.Call]:
@@ -97,7 +90,7 @@ def _attention_calls(tree: ast.AST) -> list[ast.Call]:
     return [call for call in calls if getattr(call.func, "id", None) == _ATTENTION]
 
 
-def _digest(loop: ast.AST) -> int:
+def _digest(loop: ast.AST) -> str:
     """Returns a checksum of `loop`, without the known options that are equal in all rounds."""
     names = (node for node in ast.walk(loop) if isinstance(node, ast.Name))
     varying = {BOUNDS, *(name.id for name in names if isinstance(name.ctx, ast.Store))}
@@ -109,8 +102,7 @@ def _digest(loop: ast.AST) -> int:
         call.keywords = [
             x for x in call.keywords if x.arg not in _OPTIONS or any(map(may_vary, ast.walk(x)))
         ]
-    # Python 3.13 leaves out empty lists.
-    return zlib.crc32(re.sub(r"\w+=\[\]|, ", "", ast.dump(loop)).encode())
+    return sources.digest_of(loop)
 
 
 def _is_choice_of_loop(node: ast.If) -> bool:

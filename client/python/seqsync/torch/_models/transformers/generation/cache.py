@@ -22,6 +22,7 @@ from transformers.cache_utils import DynamicCache, DynamicLayer, DynamicSlidingW
 from seqsync.errors import warn
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.transformers import sources
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._plan.tables import Meter
 from seqsync.torch._sharded.attention.planning import TOKENS
@@ -64,6 +65,9 @@ def why_whole(cache: Any) -> str | None:
     for layer in cache.layers:
         if type(layer) not in (DynamicLayer, DynamicSlidingWindowLayer):
             return f"its cache has a {type(layer).__name__}"
+    for cls in (DynamicCache, DynamicLayer, DynamicSlidingWindowLayer):
+        if sources.home(cls.update) != cls.__module__ or not sources.is_released(cls.update):
+            return f"the update method of {cls.__name__} is patched or edited"
     return None
 
 

@@ -1,0 +1,138 @@
+"""The digests of functions in transformers 4.57.0 to 5.27.1. See sources.py.
+
+A key names the model and the function of which these are copies, or the model that has such a loop.
+tests/python/suite/released_sources.py writes this file.
+"""
+
+DIGESTS = {
+    "bloom BloomAttention.forward": """
+        3850caea0d 60e8e4d05a 7b24c8adbf 9d88b7c2d1
+    """,
+    "cosmos3_edge loop": """
+        5fd0bc3952
+    """,
+    "gemma2 eager_attention_forward": """
+        16f7005f28 ba84d7bfcd
+    """,
+    "gpt2 eager_attention_forward": """
+        39b78b069e 622313e8db 82e417b574
+    """,
+    "gpt_neox eager_attention_forward": """
+        60017c13ee 63a230a614 d5aac79d43
+    """,
+    "gpt_oss eager_attention_forward": """
+        4f6d8d46e2 f506582dbd f64c59a698
+    """,
+    "hunyuan_vl loop": """
+        e942588b92
+    """,
+    "lfm3_vl loop": """
+        a598801e25
+    """,
+    "llama LlamaMLP.forward": """
+        695b6e5e25
+    """,
+    "llama LlamaRMSNorm.forward": """
+        7ab97a56cb
+    """,
+    "llama eager_attention_forward": """
+        908418ccd1 c8203a1037
+    """,
+    "mpt MptAttention.forward": """
+        2df975a290 4a1cd81a49 cb1eb63843
+    """,
+    "opt eager_attention_forward": """
+        879161d494
+    """,
+    "other": """
+        0051d20012 008ae220f7 01022402d3 014eff38d1 017a1c59c7 0188aa0030 01a4d507c7 01b57b9f83
+        025a3b6dd6 02aa4d5837 02ff7090b3 0341adaff3 03901f8843 043a5d18d7 043c2a2784 04f0851903
+        057de0a373 068e5568e9 06b32974fa 06c196b14a 07803cc3fc 080bf50fee 081b4297e8 0939dbbc06
+        097af5b5cf 09961ac7da 09c529b072 0a1f76312a 0a397c36cb 0a3c7cc89a 0a7715fff4 0c7a854b9f
+        0c9f44d85f 0d4761dabc 0d6a031e0d 0e764832d1 0e832d6f1a 0f325a0fe2 0f86efa971 0fa776cb6c
+        0ff32e823f 1029932ee8 1095bbb6ac 10e7830947 11d845efa4 1227382d15 133bf2d4ef 13e00fadcc
+        13ec47e585 141a85085f 14677ddff3 14f3eac456 151a4ccda3 1521297d06 1552020cde 155cf55d70
+        15ffa8986b 164ab2eb26 16d56a6417 17a2a35626 17fe158fc2 181e104688 1856215611 1894295bf7
+        1a1d6aac34 1b924bbfc1 1ba9e67474 1cb2e0fc32 1d3003f4c8 1d7ced4535 1dbfedf03a 1df41a8d35
+        1e49dcbb81 1e55dd242b 1eb2c63e4e 1eeebfa63a 1f075e27ce 1f1cd88e12 1f44037f1b 1f9120f2bb
+        1fdeaeeb5e 20411ad4bb 208a3685db 20afb9a813 21bd5bb835 21f24a41f2 220e5efd32 22188fbbd1
+        2297a15871 22a14db520 22bc0f1926 22bddc2aac 233e1a5eba 235354d0f2 23c9647282 23e9f9bea2
+        24bc93e133 25cbb8d811 27f9341a38 2810e24d3c 2834474b32 283b7e48aa 28a3383ca7 28a6a21875
+        28ae0058da 28af05d175 2921f7e940 295177a575 2955696f66 29faafa092 2c5af7cd94 2d2371f9c9
+        2d3fccbdd8 2d945ba23f 2dc3b6a564 2e022994c3 2fb2ca48b1 2fb9a667a4 2fb9be4d5c 2fdb2d167e
+        2fdfbcfe77 304d06717a 305e8ccd5a 3148375a1e 31631baeff 31dfb039cf 320e322626 32ce9d3df8
+        3325f6765a 3353eace69 3387960708 33b724f209 3464164fd9 347fc5679b 349d128d55 34bbd1745b
+        34be72defd 34cb9f717b 35a1615fef 35b1517efc 35fa3379b9 360c2772fc 3621f7ba87 36fbf236e2
+        37873088e4 3882a28622 39a8dec5dc 39bed10871 3a18894264 3a4d655859 3a7d9a0d88 3a850796aa
+        3be5581751 3c074492f6 3c653faeac 3cb13ee127 3cb8df54c0 3da1720105 3dd9975900 3ebe78488b
+        3f3618a288 3f74a1fdad 3fb3276d6b 40a36cab37 40d66122aa 40d8090ed8 4124182729 419b0beacb
+        419b493697 41a30c2e6a 41d90046f7 41f4aad828 4233215f22 4258a7ed08 42d15b9fc1 42fa4e9495
+        4336cb27b7 4382843e6b 444c37a765 44959b8c2b 44b2111381 452e7bc28a 462b27edc4 46545e532c
+        466dfe8aac 4690e08ab4 46c20d1dd6 474148b977 47a4882beb 48b66b1853 48d5b60809 48dc428cae
+        48e352324a 494ec0136f 4a23f5b163 4a3d92a290 4a9cf79b20 4aae04c06a 4ad36cccdb 4b3341ed80
+        4bd85c596d 4c37a529bc 4c8b76745c 4ca53c4283 4cf5160b6b 4e18fe84f0 4e931710ea 4eb4546430
+        4f89e9d8e5 4fa0b49fc1 50306b519c 50555b0222 506e6f27cd 513b517d58 51a28f14f5 51b9662d63
+        51d1727608 51ebc0632d 51ed3e7793 532ef9c945 536954201e 539baf6032 53b2df2dc8 5431b50b65
+        544a0d02c3 547ba9667a 55272edf7e 554a28208c 5650c397ea 56783c12b6 57191e7d68 5744a0f826
+        5769fdc02f 57af7f34ae 57f891a4fb 587400121e 5887ef7843 591a1f0a8e 593453896f 594457ccc0
+        5969b0de96 59c04b33ba 5a25d447d7 5a460737bf 5bc0616f3c 5bdb2e2f89 5c0e149cc0 5c9de5ef7b
+        5d215cff1e 5e3f29786f 5e66720cb8 5ece106564 5f59707092 5f9c039c1a 5fe4fc937d 604baab0a3
+        60f3730ab4 61549adf15 6237135579 630da3733c 633141fc0b 633438d916 63de4fe0a0 63e8f7adec
+        641c830370 6445a5b20f 659646d7bc 65d07d18ed 66adf3cd40 6892cefa9c 6921d44465 69e6cbb267
+        6a25b086b8 6a5867fc82 6b060d786b 6bfe79fdd5 6c330248fc 6d5546f1d0 6d58da7522 6e48dece57
+        6e986d5285 6f20d154fd 6f41ec15df 6f8d64fae1 6fe3b3997f 705cc30963 708b3c7483 70de5b51b3
+        71b564a648 71facb42a2 72a663d58b 732b4a9003 73f7abdc8e 75318f0df0 76635259e1 76671d5654
+        776d8c391b 785bb89c41 788074b4f6 78baea5ac7 78d9e75306 793bbd1c5a 7947366ec9 794c7b93a3
+        797f7cdcb0 79ad6a3918 7a4a49af99 7a4d2a8b95 7b3ca9452c 7b6057d0a4 7b9494b35d 7c1c98cfa9
+        7c3a7701cb 7c96581d06 7d30acfe68 7d528a61d9 7d929bd6ba 7dc84a3d2b 7e9c87ec27 7f8021deda
+        7fc11a11a7 7fe0d096df 7fe852f449 805932fb14 816e53595e 81c662a6c7 81d7b81775 821f718020
+        82539bf757 82972ee8cc 82a649c266 8324a86a3a 8330ca753a 8355644a36 854ebc9fe7 85695a6595
+        861ae203cd 865aba5be2 883737167f 8863d4043a 88bf137121 8952ec5919 89980528c9 8a362673a9
+        8a89ba111e 8aea32750e 8bbf82bc08 8c51aa9850 8cafa6b0d8 8cc6d3a53f 8cea3a2b0d 8dfd4fb1e7
+        8e68b193d1 8e8920b197 8eee417a7d 8f34a6f23c 9008de5527 9194348ddb 921cb7053b 921e26e3ee
+        929cfd0692 93d6eb12d2 9460178971 94c709d747 94f127499c 9712d517e0 97251e1ace 980d8d02fe
+        9877b827c7 98bcbaa0e1 99450be0f3 99ee21f25e 9a0fa2ec72 9a13bf4780 9b18289303 9b6d53483a
+        9bdbbcab3c 9cecc69b0a 9d86eece41 9ddee05bb8 9e3690c6e8 9eccd9008b 9f3081f0e0 9f5366e24e
+        9f61733e0a 9f6e5f85b8 a009aee9ac a01d61ad38 a06dc35bdf a0a0c10647 a0cb04fb45 a0da599cd7
+        a0e5689229 a212401bdd a22fd71bea a2387d59fe a354a53824 a521a7ccc1 a59a1db944 a59ed02aa8
+        a5c52490d7 a5fb0e67ec a63f8aee8e a659bc2098 a6a53b0b47 a77d54eb40 a7a88826dd a7b296ca2e
+        a839b73d9f a83bcfbc9c a85a2c5e6d a8b1780bcf a8c300459b a8c4c47817 a8edf19525 a95fefdebf
+        a96c3eb519 aa9d7287c7 ab5c06ae56 ac0680d3ca ac1fc99cf2 ac3d6ef6d6 ac7a7c902b ad785aafcb
+        ad7b7d54ab ad90955900 adb5488fd5 adc2e88f4a ae052ee8e5 ae123a2fd9 ae5c68c8a7 aefde25164
+        af79243ac1 afd898160d b001c96354 b15a289476 b166cff5fc b19327639e b22a912178 b271afd9d6
+        b28c9a78d1 b38ec7ce9c b3cf5d3c58 b4cba990db b595fe08aa b6ac47e4a8 b701952492 b7349331df
+        b778384142 b7eb59ff59 b862ca28ec b87dbe1eea b9ee462c02 ba34983048 ba81dd77c7 baa7da79cb
+        badcfbc362 bb4429cb4d bb9e0437af bbc37d4c97 bbf0be25fd bc15edfc6d bc22ed8a20 bc9bdd63ee
+        bca5ed411f bcd07c91d6 bd871d4df1 be820e2a93 be99e37dda bed72fa473 bfcd7a0699 c028988289
+        c065037c13 c06ad36d48 c087b5a280 c15047ac4a c1ce0b59c8 c2ae8c67be c339e5b000 c38ab12874
+        c4132e883d c41deebbf3 c45a25d3b7 c48113ec50 c499fee02b c4d6e3d7b1 c53aeb8846 c6224725ac
+        c62ddbd685 c6b1620b09 c71fe3bca5 c726832009 c7c3a0e0ca c7d626c7de c7ddcd1b97 c814f118bd
+        c9b664472f ca607eebdd cb90804520 cbaf8c8934 cc38bca6cd cccc8969ef cd9d5a1ba5 ce092def0a
+        cee34f781b cf48b179e4 cff792943f d0cd5b1d5c d18d66c4a6 d1bf41d420 d24e9b584f d25e578a87
+        d2835e2a38 d2d29ca185 d32ab07e98 d34fb99bdd d3971705b5 d3e3705e63 d41f67fb05 d53cc14daa
+        d5c4bd23ba d61cf47109 d61e3a409f d64f40146d d6b210548d d6c47ee892 d6f07232d3 d73172a499
+        d755a5d3c0 d7837d0a4f d7e1c56a61 d886dfa172 d9964b70d3 d9f9c28775 da851202f6 dbb69dc1bc
+        dc2fc7301e dc804c0c82 dd005a12e0 ddbf20caa4 de0b094ca5 de2a087356 de4385e47e deb45836da
+        def077e637 df243d3896 df387114f4 df557a82fc df55d7a7b7 dff7c8faa7 e00811e899 e059ac90ff
+        e08c1dbee1 e0c062e3c0 e0c29f8c5b e110e1fd02 e130980e72 e1851df8dc e24e9bc7fa e37978a7aa
+        e3dad23dec e3ea629f7e e420405a76 e5b3c27832 e62faf332c e6a4a1549d e6fdedc0d9 e7d9783e05
+        e87ba448d2 e921a491a3 e94c01fa8e e97d512fed e9fb0f6322 eaafd4b44e ead3c9c0cb eb180d7516
+        eb3267e8c0 eb334050eb eb93bd958e ebf7e470bc ec1bb49928 ec8ae98977 ecb640df35 ececaa36f5
+        ed337d21b5 eeb40bfd5e effe786a9a f18efb02ce f2c1cd442c f3ddb04845 f3e9c96a86 f4750297e7
+        f49679a716 f5bf9d0e20 f6c54c6fe6 f787c96a1e f845dcb2f1 f857765c51 f918e1c8d7 f92f92dd66
+        f938d7b6fc f97afeb2a9 f98b782743 f9e23608cd f9f4b23768 fab25d8f7e fb9dcaf33b fbec848c08
+        fbecbc4b8e fce2dc84b3 fd141e2cd2 fd9fb40eb7 fde668ec58 fe07df3f7e febfc2dec5 ffe4ad0941
+    """,
+    "qwen2_vl loop": """
+        313780963b
+    """,
+    "radio loop": """
+        efa0ea5de4
+    """,
+    "video_llama_3 loop": """
+        4cab020f39
+    """,
+    "whisper eager_attention_forward": """
+        2524e71e04 c93e2fecb2 e1607f224d
+    """,
+}
