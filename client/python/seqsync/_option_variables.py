@@ -66,7 +66,7 @@ def split_calls() -> str:
 
 
 def skips_padding() -> bool | None:
-    """Returns whether SEQSYNC_SPLIT is to skip padding, if the user has said that."""
+    """Returns whether a split call is to skip padding, if the user has said that."""
     text = os.environ.get(SKIP_PADDING, "").strip()
     if text not in ("", "0", "1"):
         raise Error(f"{SKIP_PADDING} is {text!r}; set it to 1 or 0, or unset it", "CONFIG")

@@ -124,8 +124,9 @@ def in_float64(name, padded, is_split):
             return Run(_values(model, inputs, _step(model, inputs), padded))
 
 
+@mock.patch.dict(os.environ, SEQSYNC_SKIP_PADDING="1")
 def split(name, padded=False):
-    """Called on every rank."""
+    """Called on every rank. Skipped padding is the harder case."""
     model, inputs = catalogue.instance(name, padded)
     outputs = _step(seqsync.torch.parallelize(model), inputs)
     share, gather = None, ""

@@ -1,5 +1,8 @@
 """Tiny transformers models, their batches, and a comparison with one process."""
 
+import os
+from unittest import mock
+
 import torch
 from torch import nn
 from transformers import AutoConfig, AutoModelForCausalLM
@@ -81,8 +84,14 @@ def packed(*lengths):
     return {**text(1, sum(lengths)), "position_ids": positions, "use_cache": False}
 
 
+def skipping_padding():
+    """A block or a decorator, in which the logits of padding may be zeros."""
+    return mock.patch.dict(os.environ, SEQSYNC_SKIP_PADDING="1")
+
+
 def compare(model, reference, batch, skips=True):
-    actual, expected = model(**batch), reference(**batch)
+    with skipping_padding():
+        actual, expected = model(**batch), reference(**batch)
     if expected.logits.shape[:2].numel() >= 16:  # fewer tokens are not split
         assert seqsync.torch.explain(model).split_share > 0
     real = batch.get("attention_mask", torch.ones(expected.logits.shape[:2])) > 0
@@ -92,11 +101,6 @@ def compare(model, reference, batch, skips=True):
     assert not (skips and actual.logits[~real & ~predicts].any())
     actual.loss.backward()
     expected.loss.backward()
-    if not has("transformers", "5.0"):
-        # An expert without tokens has no gradient there. Rows outside the loss make it zero.
-        for name, p in (*model.named_parameters(), *reference.named_parameters()):
-            if ".experts." in name and p.grad is None:
-                p.grad = torch.zeros_like(p)
     worst = assert_same_gradients(model, reference)
     model.zero_grad()
     reference.zero_grad()

@@ -17,11 +17,12 @@ from transformers import Trainer, TrainerCallback
 import seqsync.torch
 from seqsync import _option_variables, _patches
 from seqsync.errors import Error, UnsupportedError, warn
-from seqsync.integrations import require, trl
+from seqsync.integrations import require, trl, wrap_method
 from seqsync.integrations.accelerate import skip_first_batches
 from seqsync.integrations.collectives import script
 from seqsync.integrations.generation import split_predictions, split_rollouts
 from seqsync.integrations.max_steps import MaxStepsCheck
+from seqsync.torch._models.transformers import trainer_steps
 
 _MODELS = "model", "ref_model", "teacher_model"
 _OLDEST = "4.57"  # of transformers
@@ -79,10 +80,11 @@ def adapt(trainer: Any, parallelize: Callable[[nn.Module], object]) -> None:
         split_rollouts(trainer)
     if size > 1:
         split_predictions(trainer)
-    for name in ("training_step", "prediction_step") if sources else ():
-        # TRL gathers rewards and completions with functions that know no accelerator.
-        decorate = _patches.trl_gathers(sources, accelerator)
-        setattr(trainer, name, decorate(getattr(trainer, name)))
+    for name in ("training_step", "prediction_step"):
+        wrap_method(trainer, name, functools.partial(trainer_steps.run, trainer, name))
+        if sources:  # TRL gathers rewards and completions with functions that know no accelerator.
+            decorate = _patches.trl_gathers(sources, accelerator)
+            setattr(trainer, name, decorate(getattr(trainer, name)))
     if size > 1:
         trainer.add_callback(_LossScaleCheck(trainer))
         trainer.add_callback(MaxStepsCheck(size))

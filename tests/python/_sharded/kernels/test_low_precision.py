@@ -2,6 +2,7 @@
 
 import functools
 import importlib
+import os
 import warnings
 from unittest import mock
 
@@ -250,6 +251,7 @@ def llama(name):
     return model
 
 
+@mock.patch.dict(os.environ, SEQSYNC_SKIP_PADDING="1")
 def padded_batch():
     ids = torch.randint(1, 64, (2, 48), generator=torch.Generator().manual_seed(0))
     ids[1, 20:] = 0

@@ -1,14 +1,16 @@
-"""SEQSYNC_SPLIT skips padding where that is exact, or where the user has asked for it."""
+"""A split call skips padding where that is exact, or where the user has asked for it."""
 
+import contextlib
 import importlib
 import math
 import os
 
+import peft
 import pytest
 import torch
 import torch.distributed as dist
 import transformers
-from support.frameworks.trainers import SGD, assert_same, lora, padded
+from support.frameworks.trainers import SGD, assert_same, lora, padded, weights
 from support.frameworks.trl_runs import case, other_model
 from support.gpus import fully_shard
 from support.split.trainer_runs import EVALUATING
@@ -19,6 +21,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 import seqsync
 from seqsync import _option_variables
+from seqsync.torch import parallelize
 
 pytestmark = pytest.mark.slow
 VARIABLE = "SEQSYNC_SKIP_PADDING"
@@ -107,6 +110,99 @@ def test_an_evaluation_skips_padding_if_it_needs_only_the_loss(launch, tmp_path)
     importlib.import_module("transformers.trainer")
     tiny()
     launch(evaluation, tmp_path)
+
+
+class Penalized(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.model = tiny()
+
+    def forward(self, input_ids, attention_mask, labels):
+        outputs = self.model(input_ids, attention_mask, labels=labels)
+        return {"loss": outputs.loss + outputs.logits.square().mean()}
+
+
+def add_penalty(module, inputs, outputs):
+    if "logits" in getattr(outputs, "keys", list)():
+        outputs["loss"] = outputs["loss"] + outputs["logits"].square().mean()
+
+
+class Relabelling(transformers.Trainer):
+    def _prepare_inputs(self, inputs):
+        with torch.no_grad():
+            likeliest = self.model(**inputs).logits.argmax(-1)
+        return inputs | {"labels": likeliest}
+
+
+def readers_in_a_step(folder, mode):
+    """Returns the cases in which a step has skipped its padding."""
+
+    def with_own_step(trainer):
+        def training_step(model, inputs, *_):
+            (loss := model(**inputs).logits.square().mean()).backward()
+            return loss.detach()
+
+        trainer.training_step = training_step
+
+    def hooked(trainer):
+        return trainer.model.register_forward_hook(add_penalty)
+
+    def with_hooked_wrapper(trainer):
+        wrap = trainer._wrap_model
+
+        def wrap_and_hook(*args, **kwargs):
+            wrapper = torch.nn.parallel.DistributedDataParallel(wrap(*args, **kwargs))
+            wrapper.register_forward_hook(add_penalty)
+            return wrapper
+
+        trainer._wrap_model = wrap_and_hook
+
+    def everywhere(_):
+        return torch.nn.modules.module.register_module_forward_hook(add_penalty)
+
+    cases = {
+        "stock": {},
+        "LoRA": {"build": lambda: peft.get_peft_model(tiny(), lora())},
+        "wrapper": {"build": Penalized},
+        "hook": {"change": hooked},
+        "hook on DDP": {"change": with_hooked_wrapper},
+        "global hook": {"change": everywhere},
+        "subclass": {"kind": Relabelling},
+        "own step": {"change": with_own_step},
+        "own loss": {"compute_loss_func": lambda outputs, *_, **__: outputs.logits.square().mean()},
+    }
+
+    def train(add, build=tiny, kind=transformers.Trainer, change=lambda _: None, **options):
+        torch.manual_seed(0)
+        rows = [{"input_ids": torch.randint(3, 90, (length,))} for length in (60, 9, 20, 41)]
+        settings = SGD | {"max_steps": 1, "warmup_steps": 0, "per_device_train_batch_size": 4}
+        # Or Trainer multiplies a penalty by the number of groups, which `parallelize` changes.
+        settings["average_tokens_across_devices"] = False
+        arguments = transformers.TrainingArguments(folder, **settings)
+        trainer = kind(build(), arguments, padded, rows, **options)
+        with change(trainer) or contextlib.nullcontext():
+            add(trainer)
+            trainer.train()
+        adapter = vars(trainer.model).get("_seqsync")
+        return weights(trainer.model), adapter and adapter.latest.has_skipped_padding
+
+    expected = {name: train(id, **options)[0] for name, options in cases.items()}
+    if mode == "variable":
+        set_variable(2)
+    skipping = []
+    for name, options in cases.items():
+        actual, has_skipped = train(id if mode == "variable" else parallelize, **options)
+        torch.testing.assert_close(actual, expected[name], msg=lambda x, name=name: f"{name}: {x}")
+        skipping += [name] * has_skipped
+    return skipping
+
+
+@pytest.mark.thorough
+@pytest.mark.oldest
+@pytest.mark.parametrize("mode", ["variable", "parallelize"])
+def test_a_trainer_skips_padding_only_if_nothing_can_read_it(launch, tmp_path, mode):
+    tiny()
+    assert launch(readers_in_a_step, tmp_path, mode) == [["stock", "LoRA"]] * 2
 
 
 def texts(dataset):

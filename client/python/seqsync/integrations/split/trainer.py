@@ -21,6 +21,7 @@ from seqsync.integrations import trl, versions, wrap_method
 from seqsync.integrations.generation import Predictions, _split_generate, wrapping_generate
 from seqsync.integrations.split import late_metrics
 from seqsync.integrations.split.session import SplitRun
+from seqsync.torch._models.transformers import trainer_steps
 from seqsync.torch._split.calls import entry, watching
 from seqsync.torch._split.outputs import logits
 
@@ -77,7 +78,9 @@ class _Steps:
     def _train(self, step: Method, /, *args: Any, **kwargs: Any) -> Any:
         if self._session.is_off():
             return step(*args, **kwargs)
-        reads_only_loss = _is_standard(self._trainer, "training_step")
+        reads_only_loss = trainer_steps.reads_only_loss(
+            self._trainer, "training_step", step, args, kwargs
+        )
         with self.step(self._trainer.model, reads_only_loss), late_metrics.if_known(self._trainer):
             entry.ahead_of(self._trainer.model).begin_batch()
             return step(*args, **kwargs)
@@ -92,10 +95,10 @@ class _Steps:
         ):
             return step(model, inputs, *args, **kwargs)
         with contextlib.ExitStack() as stack:
-            reads_only_loss = prediction_loss_only and _is_standard(
-                self._trainer, "prediction_step"
+            reads_only_loss = trainer_steps.reads_only_loss(
+                self._trainer, "prediction_step", step, (model, inputs, *args), kwargs
             )
-            stack.enter_context(self.step(self._trainer.model, bool(reads_only_loss)))
+            stack.enter_context(self.step(self._trainer.model, reads_only_loss))
             if generates:  # after the step has begun, which may wrap `generate` for good
                 stack.enter_context(wrapping_generate(self._trainer, _generate_in_turns))
             return step(model, inputs, *args, **kwargs)
@@ -109,15 +112,6 @@ class _Steps:
         """Trainer pads the logits before `preprocess_logits_for_metrics` reduces them."""
         with _patches.accelerator_padding.wrapped(logits.padded, of=self._trainer.accelerator):
             return loop(*args, **kwargs)
-
-
-def _is_standard(trainer: Any, step: str) -> bool:
-    """Returns whether its method `step` is Trainer's own, and takes the loss from the model."""
-    methods = (getattr(type(trainer), name) for name in (step, "compute_loss"))
-    homes = {getattr(method, "__globals__", {}).get("__name__") for method in methods}
-    if homes != {"transformers.trainer"} or "compute_loss" in vars(trainer):
-        return False
-    return getattr(trainer, "compute_loss_func", None) is None and trainer.label_smoother is None
 
 
 def _modules_of(trainer: Any) -> Iterator[nn.Module]:

@@ -56,7 +56,7 @@ class Scope:
     """A part of a call in which a library's model runs."""
 
     skips_padding = False
-    can_restart = False  # if an operator reads skipped padding, which otherwise gives zeros
+    can_restart = False  # if an operator reads skipped padding, which otherwise raises
 
     def patches(self) -> contextlib.AbstractContextManager[Any]:
         """Returns the patches that apply while the scope runs, or a checkpoint recomputes it."""
