@@ -319,8 +319,15 @@ def marked_layer(folder):
     own = Model()
     own.moe.is_distributed = True
     register_rule(own.moe, PATTERN, in_place=True)
-    with pytest.warns(Warning, match="Mixture communicates.*allreduce=False"):
+    with pytest.raises(seqsync.UnsupportedError, match=r"exchanges tokens.*allreduce=False"):
         parallelize(own)(x)
+    shared, counting = Model(), Model()
+    shared.moe.is_distributed = shared.moe.experts.weight.allreduce = True
+    counting.moe.router.register_forward_hook(lambda *_: dist.all_reduce(torch.ones(4)))
+    for each in shared, counting:
+        register_rule(each.moe, PATTERN, in_place=True)
+        parallelize(each)(x).backward()
+        assert_same_gradients(each, reference)
     own = Model()
     own.moe.experts.weight.allreduce = False
     register_rule(own.moe, PATTERN, in_place=True)
@@ -364,9 +371,15 @@ class WithDeepSpeed(nn.Module):
             torch.manual_seed(number)
             expert.reset_parameters()
 
-    def forward(self, x):
-        y, _, _ = self.moe(self.embed(x))
-        return y.cumsum(1).square().mean()
+    def forward(self, x, balance=None):
+        """Without `balance`, the balancing loss is that of the guide."""
+        hidden = self.embed(x)
+        y, loss, counts = self.moe(hidden)
+        if balance:
+            return y.cumsum(1).square().mean() + balance(loss)
+        gates = nn.functional.linear(hidden, self.moe.deepspeed_moe.gate.wg.weight).softmax(-1)
+        loss = len(counts) * (gates.flatten(0, -2).mean(0) * counts / counts.sum()).sum()
+        return y.cumsum(1).square().mean() + loss
 
 
 def deepspeed_moe():
@@ -378,7 +391,7 @@ def deepspeed_moe():
 
     model, reference = WithDeepSpeed(ep_size=2), WithDeepSpeed(ep_size=1)
     before = copy.deepcopy(model.experts)
-    register_rule(model.moe, "...* -> ...*, ~, +", in_place=True)
+    register_rule(model.moe, "...* -> ...*, _, +", in_place=True)
     parallelize(model)
     groups = split_params_into_different_moe_groups_for_optimizer(
         {"params": list(model.parameters()), "name": "all"}
@@ -394,7 +407,7 @@ def deepspeed_moe():
         x = torch.randn(1, tokens, 2)
         engine.backward(engine(x))
         engine.step()
-        reference(x).backward()
+        reference(x, balance=lambda loss: loss).backward()
         optimizer.step()
         optimizer.zero_grad()
     assert explain(model).split_share == 1
@@ -403,6 +416,17 @@ def deepspeed_moe():
     for expert, expected in zip(model.experts, own, strict=False):
         assert_close(expert.weight, expected.weight)
     assert not all(x.weight.equal(y.weight) for x, y in zip(model.experts, before, strict=True))
+
+    model = WithDeepSpeed(ep_size=1)
+    register_rule(model.moe, "...* -> ...*, ~, +", in_place=True)
+    parallelize(model)
+    for use in (
+        lambda loss: 0.01 * loss,
+        lambda loss: torch.stack([loss]).sum(),
+        lambda _: model.moe.deepspeed_moe.l_aux.item(),
+    ):
+        with pytest.raises(seqsync.UnsupportedError, match="l_aux covers only one rank's tokens"):
+            model(x, use)
 
 
 @pytest.mark.xdist_group("frameworks")

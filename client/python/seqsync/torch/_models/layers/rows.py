@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import threading
 import weakref
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -24,6 +25,8 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.averaging import experts, owners
 from seqsync.torch._internals import compat, fsdp1
+from seqsync.torch._models.layers import auxiliary_loss
+from seqsync.torch._models.turn import collectives
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, wrap
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
@@ -51,6 +54,13 @@ _UNCHANGED = "_"
 _checked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 _checked_gradients: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 _inside: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # the submodules of those that have run
+
+
+class _Thread(threading.local):
+    exchanges = False  # the running module has made a collective that may move tokens
+
+
+_thread = _Thread()
 
 
 class _Pattern(NamedTuple):
@@ -127,10 +137,12 @@ def _run(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         arguments = rows.of_arguments((args, kwargs))
     else:
         arguments = each_tensor((args, kwargs), lambda x: full_tensor(_guarded(call, x)))
-    collectives = None
     if module not in _checked:
-        collectives = compat.collectives_begun()
         _inside.update(inner for inner in module.modules() if inner is not module)
+    must_not_exchange = module not in _checked and _may_hide_own_experts(module)
+    if must_not_exchange:
+        collectives.watch(_note_collective)
+        _thread.exchanges = False
     inputs = tensors_in([arguments], [])
     before = _Effects.of(inputs)
     with entered(None):
@@ -138,8 +150,10 @@ def _run(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     if rows:
         _check_no_effects(name, before, _Effects.of(inputs))
         _check_own_gradients(call, module, inputs, result)
-    if collectives is not None:
-        _check_exchange(module, has_collectives=collectives != compat.collectives_begun())
+        result = auxiliary_loss.withhold(module, result)
+    if must_not_exchange:
+        _check_no_exchange(name)
+    _checked.add(module)
 
     if call.in_forward:
         call.flops["split" if rows else "unsplit"] += count_flops(module, tensors[0], tensors[1:])
@@ -233,7 +247,7 @@ class _Rows:
         return self._of_result(result, next(terms))
 
     def _of_result(self, y: object, term: str | None) -> object:
-        if term == _UNCHANGED or y is None:
+        if term == _UNCHANGED or y is None or isinstance(y, auxiliary_loss.Withheld):
             return y
         if term is None or not isinstance(y, Tensor):
             raise self._misfit()
@@ -306,16 +320,33 @@ def _check_own_gradients(
     _checked_gradients.add(module)
 
 
-def _check_exchange(module: nn.Module, has_collectives: bool) -> None:
-    """Warns of a layer that exchanges tokens although seqsync keeps all its weights equal."""
-    _checked.add(module)
-    if has_collectives and not owners.has_sharded_weights(module):
-        if not any(hasattr(p, "device_mesh") for p in module.parameters()):
-            warn(
-                f"{type(module).__name__} communicates, but all its weights are those of rank 0 "
-                "and their gradients are averaged; if each rank has its own experts, set "
-                "allreduce=False on their parameters before parallelize"
-            )
+def _note_collective(arguments: tuple[object, ...]) -> None:
+    """Notes a collective that may move tokens: one with other ranks that is no plain reduction."""
+    boxed = [i for i, x in enumerate(arguments) if isinstance(x, torch.ScriptObject)]
+    is_reduction = boxed[:2] == [1, 2]  # its tensors, its group and its operator
+    if running.in_marked_module and boxed and not is_reduction:
+        _thread.exchanges |= torch.distributed.ProcessGroup.unbox(arguments[boxed[0]]).size() > 1
+
+
+def _may_hide_own_experts(module: nn.Module) -> bool:
+    """Whether `parallelize` has made all its weights equal, without a word from the script.
+
+    Under SEQSYNC_SPLIT, the script's own wrapper decides that, as in the plain run.
+    """
+    weights = list(module.parameters())
+    if running.turn or not weights or owners.has_sharded_weights(module):
+        return False
+    return not any(hasattr(p, "device_mesh") or hasattr(p, "allreduce") for p in weights)
+
+
+def _check_no_exchange(name: str) -> None:
+    """The values cannot tell own experts from shared ones, since they may begin equal."""
+    if _thread.exchanges:
+        raise UnsupportedError(
+            f"{name} exchanges tokens, but all its weights are those of rank 0 and their "
+            "gradients are averaged; before parallelize, set allreduce=False on the parameters of "
+            "each rank's own experts, or allreduce=True on them if all ranks share the experts"
+        )
 
 
 def _warn_of_tiles(call: SplitCall, module: nn.Module, hidden: SplitTensor) -> None:
