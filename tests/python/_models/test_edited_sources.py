@@ -20,7 +20,7 @@ from transformers.models.llama import modeling_llama as llama
 from transformers.models.mixtral import modeling_mixtral as mixtral
 
 import seqsync.torch
-from seqsync.torch._models.transformers import script_code, sources
+from seqsync.torch._models.transformers import attention_functions, script_code, sources
 
 pytestmark = pytest.mark.oldest
 NUMBERS = itertools.count()
@@ -45,22 +45,16 @@ def edited(folder, function, old, new):
     codes = {x.co_firstlineno: x for x in code_objects(compile("".join(lines), path, "exec"))}
     owners = [names, *(vars(x) for x in names.values() if isinstance(x, type))]
     functions = {inspect.unwrap(x) for y in owners for x in y.values() if inspect.isfunction(x)}
-    before = {x: x.__code__ for x in {function, *functions} if x.__globals__ is names}
-    before = {x: code for x, code in before.items() if code.co_filename == original}
+    functions = filter(inspect.isfunction, {function, *functions})
+    before = {x: x.__code__ for x in functions if x.__code__.co_filename == original}
     for each, code in before.items():
         each.__code__ = codes[code.co_firstlineno]
     names["__file__"] = str(path)
-    forget_functions()
+    attention_functions._recognize.cache_clear()
     yield
     names["__file__"] = original
     for each, code in before.items():
         each.__code__ = code
-    forget_functions()
-
-
-def forget_functions():
-    from seqsync.torch._models.transformers import attention_functions
-
     attention_functions._recognize.cache_clear()
 
 
@@ -87,13 +81,16 @@ def edits(folder):
         (eager, masking_utils.eager_mask, "min_dtype)", "-1.0)"),
         ({}, llama.LlamaMLP.forward, "self.up_proj(x)", f"self.up_proj({centered})"),
         ({}, llama.LlamaRMSNorm.forward, "mean(-1, keepdim=True)", "mean((1, 2), keepdim=True)"),
-        ({"kind": "bloom"}, bloom.BloomAttention.forward, "alpha=self.", "alpha=2 * self."),
-        ({"kind": "bloom"}, bloom.dropout_add, "residual + out", "residual + 2 * out"),
     ]
     if has("transformers", "5.0"):
         experts = {"kind": "mixtral", "experts_implementation": "eager"}
         mixed = "return final_hidden_states", "return final_hidden_states.cumsum(0)"
         cases.append((experts, mixtral.MixtralExperts.forward, *mixed))
+    if has("transformers", "5.2"):  # before which BLOOM has no shortcut
+        cases += [
+            ({"kind": "bloom"}, bloom.BloomAttention.forward, "alpha=self.", "alpha=2 * self."),
+            ({"kind": "bloom"}, bloom.dropout_add, "residual + out", "residual + 2 * out"),
+        ]
     for options, function, old, new in cases:
         torch.manual_seed(0)
         batch = text(1, 64)
@@ -104,8 +101,8 @@ def edits(folder):
             models = pair(tiny(**options, initializer_range=0.1))
             for _ in range(2):
                 compare(*models, batch)
-        (line,) = (x for x in texts if "differs from the releases" in x)
-        assert function.__name__ in line
+        lines = [x for x in texts if "differs from the releases" in x]
+        assert len(lines) == 1 and function.__name__ in lines[0], (function, lines)
 
 
 def test_an_edit_runs_and_draws_one_line(ranks, tmp_path):

@@ -66,6 +66,10 @@ def parts_of(text):
 
 def functions_of_model(text):
     """Yields the relevant functions of a model's file, and those that they name."""
+    if "def forward" not in text:
+        return
+    if re.search(r"^ +class \w*(MLP|RMSNorm)\(", text, re.MULTILINE):  # under a condition
+        yield from ((x, node) for x, node in parsed(text) if node.name == "forward")
     parts = parts_of(text)
     pending = [name for name, part in parts.items() if RELEVANT.search(part)]
     seen = set(pending)
@@ -100,7 +104,7 @@ def labelled(wheel):
             if definition.name == name:
                 labels.setdefault(behaviour(node), f"{model} {name}")
     for path in wheel.namelist():
-        if re.fullmatch(r"transformers/models/\w+/modeling_(?!tf_|flax_)\w+\.py", path):
+        if re.fullmatch(r"transformers/models/.+/(?!modular_|modeling_(tf|flax)_)\w+\.py", path):
             for definition, node in functions_of_model(wheel.read(path).decode()):
                 yield labels.get(behaviour(node), OTHER), definition.digest
 
