@@ -2,48 +2,56 @@
 
 import dataclasses
 import types
+from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
-from support.split.jobs import Net, compare, error, expecting
-from support.split.weights import MIXED, norm_of
+from support.split.jobs import Job, Net, compare, error
+from support.split.variable import set_variable
+from support.split.weights import norm_of
 from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from transformers.utils import ModelOutput
 
+import seqsync
+
 pytestmark = [pytest.mark.slow, pytest.mark.oldest]
 
 
-def read_from_step_2_on(job, rank, after_the_call):
+def read_from(job, first_step, rank, after_the_call):
     model = job.wrap()
     for step in range(4):
-        for is_last in (False, True):
-            with job.no_sync(model, not is_last):
-                reads = is_last and step >= 2 and job.rank == rank
+        for number in range(3):
+            with job.no_sync(model, number < 2):
+                reads = number == 1 and step >= first_step and job.rank == rank
                 norm = reads and not after_the_call and norm_of(model)
                 loss = error(model(job.batch(40 - job.rank)), 1)
-                norm = norm or (reads and norm_of(model))
+                job.log.append(norm or (reads and norm_of(model)))
                 job.backward(loss, model)
         job.step(model)
-    job.log.append(norm)
 
 
-@expecting(warning=MIXED)
-def read_after_a_microbatch(job):
-    read_from_step_2_on(job, rank=0, after_the_call=False)
+def test_a_read_from_the_first_step_on_is_exact(launch):
+    reads = (0, False), (1, False), (0, True), (1, True)
+    loops = [lambda job, how=how: read_from(job, 0, *how) for how in reads]
+    launch(compare, 2, [("DDP", loop) for loop in loops])
 
 
-@expecting(warning=MIXED)
-def read_by_the_last_owner_before_backward(job):
-    read_from_step_2_on(job, rank=1, after_the_call=True)
+def late_read(rank, after_the_call):
+    set_variable(2)
+    job = Job("DDP")
+    with mock.patch.object(job, "step", wraps=job.step) as step:
+        with pytest.raises(seqsync.Error) as raised:
+            read_from(job, 2, rank, after_the_call)
+    assert step.call_count == 2
+    return str(raised.value)
 
 
-def test_a_late_read_gets_one_warning_and_later_ones_are_exact(launch):
-    loops = read_after_a_microbatch, read_by_the_last_owner_before_backward
-    by_rank = launch(compare, 2, [("DDP", loop) for loop in loops])
-    warned = [[len(warnings) for _, _, warnings in runs] for _, runs in by_rank]
-    assert warned == [[1, 0], [0, 1]]
+@pytest.mark.parametrize("rank, after_the_call", [(0, False), (1, True)])
+def test_a_late_first_read_is_refused(launch, rank, after_the_call):
+    text = launch(late_read, rank, after_the_call)[rank]
+    assert "support/split/weights.py" in text and "gradients" in text
 
 
 class WithHidden(Net):

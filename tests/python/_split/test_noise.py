@@ -1,7 +1,6 @@
 """Kernels that are not deterministic end no right run, and hide no fault."""
 
 import os
-import queue
 import re
 from unittest import mock
 
@@ -11,7 +10,7 @@ import torch
 import torch.distributed as dist
 from support.gpus import join
 from support.split import mistakes
-from support.split.jobs import PROBES, WIDTH, Job, Net
+from support.split.jobs import PROBES, WIDTH, Job, Net, count
 from support.split.variable import set_variable
 from torch import nn
 from torch.utils.checkpoint import checkpoint
@@ -127,8 +126,6 @@ def test_a_planted_fault_is_caught_amid_noise(gpus, tmp_path, mistake, message):
 
 
 class Wide(nn.Sequential):
-    passes = queue.SimpleQueue()  # no turn undoes its changes
-
     def __init__(self):
         super().__init__(nn.Linear(WIDTH, 4096), nn.Linear(4096, WIDTH))
 
@@ -136,7 +133,7 @@ class Wide(nn.Sequential):
         q = self[0](x).unflatten(-1, (32, 128)).transpose(1, 2)
         with mock_gpu.counting() as seen:
             y = nn.functional.scaled_dot_product_attention(q, q, q)
-        self.passes.put((x.shape[1], "cudnn" if seen["cudnn"] else "flash"))
+        count((x.shape[1], "cudnn" if seen["cudnn"] else "flash"))
         return self[1](y.transpose(1, 2).flatten(2))
 
 
@@ -150,7 +147,8 @@ def _kernels_near_the_threshold(folder):
         loss = model(job.batch(tokens + 1000 * job.rank).bfloat16()).mean()
         dist.barrier()
         loss.backward()
-        kernels = {Wide.passes.get() for _ in range(Wide.passes.qsize())}
+        kernels = set(PROBES)
+        PROBES.clear()
         assert len(kernels) == 2, kernels  # one for each batch
         used |= {name for _, name in kernels}
     assert used == {"cudnn", "flash"}

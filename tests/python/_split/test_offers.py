@@ -19,7 +19,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from support.split.jobs import PROBES, WIDTH, Job, Net, compare, count, error, expecting, run
+from support.split.jobs import PROBES, WIDTH, Net, compare, count, error, expecting, run
 from support.split.loops import llama
 from support.split.offered_calls import (
     Reporting,
@@ -218,7 +218,7 @@ def guidance_on_one_rank(job):
     train(job, model)
 
 
-@expecting(whole=True, warning="may write to a Queue|an activation through a hook|repeats the call")
+@expecting(whole=True, warning="can reach the queue|an activation through a hook|repeats the call")
 def effects_that_a_turn_cannot_have(job):
     train(job, job.wrap())
     x = job.batch().requires_grad_()
@@ -659,18 +659,16 @@ class MemoryBank(Net):
         return y + oldest
 
 
-def model_with_a_bank(wrapper):
-    set_variable(2)
-    job = Job(wrapper)
+@expecting(whole=True, warning="can reach the queue bank")
+def model_with_a_bank(job):
     model = job.wrap(MemoryBank)
-    with pytest.raises(seqsync.Error, match=r"a repeat .* other values .*test_offers.py:\d+"):
-        job.train(model, lambda x, _: error(model(x), x), steps=5)
+    job.train(model, lambda x, _: error(model(x), x), steps=6)
 
 
 @thorough
 @pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
-def test_a_result_that_depends_on_a_queue_is_refused(launch, wrapper):
-    launch(model_with_a_bank, wrapper)
+def test_a_result_may_depend_on_a_queue(launch, wrapper):
+    launch(compare_all_lengths, [(wrapper, model_with_a_bank)])
 
 
 class Pooling(Net):
@@ -715,9 +713,9 @@ def model_with_a_queue_for_its_thread(job):
 
 
 @prerelease
-def test_a_model_with_a_harmless_queue_is_split(launch):
-    cases = [(wrapper, model_with_a_pool_of_buffers) for wrapper in ("DDP", "FSDP2")]
-    launch(compare_all_lengths, [*cases, ("DDP", model_with_a_queue_for_its_thread)])
+def test_the_layers_of_a_model_with_a_queue_are_split(launch):
+    loops = model_with_a_pool_of_buffers, model_with_a_queue_for_its_thread
+    launch(compare_all_lengths, [("DDP", loop) for loop in loops])
 
 
 @expecting(whole=True, warning="the hook on first.weight would see partial gradients")

@@ -145,7 +145,7 @@ def test_a_second_call_reads_the_keys_of_the_first(launch, loops):
     launch(compare, 2, [("FSDP2", x) for x in loops])
 
 
-def warnings_with_a_second_graph():
+def with_a_second_graph():
     def penalty(job):
         model = job.wrap(lambda: Net(layers=0))
         x = job.batch().requires_grad_()
@@ -153,15 +153,15 @@ def warnings_with_a_second_graph():
         slope.norm().backward()
 
     set_variable(2)
-    loops = penalty, lambda job: present.norms_in_a_derivative(job, create_graph=True)
-    return [run(loop, "DDP").warnings for loop in loops]
+    assert run(penalty, "DDP").warnings == []
+    with pytest.raises(seqsync.Error) as raised:
+        run(lambda job: present.norms_in_a_derivative(job, create_graph=True), "DDP")
+    return str(raised.value)
 
 
 @thorough
-def test_changing_state_in_a_second_graph_gets_a_warning(launch):
-    without_state, with_state = launch(warnings_with_a_second_graph)[0]
-    assert without_state == []
-    assert any("two graphs instead of one" in x for x in with_state)
+def test_changing_state_in_a_second_graph_is_refused(launch):
+    assert any("two graphs instead of one" in text for text in launch(with_a_second_graph))
 
 
 class Staged(Net):

@@ -25,7 +25,6 @@ from support.split.auto import compare_in_drawn_memory
 from support.split.jobs import PROBES, Net, compare, error
 from support.split.out_of_memory import ALONE, TOO_LONG
 from support.split.signals import arm, send_if_armed
-from support.split.weights import MIXED, norm_of
 from torch.cuda import OutOfMemoryError
 from torch.utils.flop_counter import FlopCounterMode
 
@@ -34,7 +33,7 @@ pytestmark = pytest.mark.slow
 FOR_ALL = "gather", "background save", "signal", "retain", "profile", "count", "validate", "history"
 # Where a wrapper lacks an event, its plain run cannot have that event either.
 EVENTS = {
-    "DDP": (*FOR_ALL, "skip", "retry", "clamp", "copy", "read"),
+    "DDP": (*FOR_ALL, "skip", "retry", "clamp", "copy", "accumulate"),
     "FSDP2": FOR_ALL,
     "ZeRO-2": (*FOR_ALL, "skip", "retry", "clamp"),
     "ZeRO-3": FOR_ALL,
@@ -62,7 +61,7 @@ class Soak:
 
     seed: int
     steps: int
-    warning = f"{MIXED}|{ALONE}"
+    warning = ALONE
     tolerance = 1e-4  # rounding adds up over thousands of steps
 
     def __call__(self, job):
@@ -115,11 +114,9 @@ class Soak:
 
     def train(self, event, is_chosen):
         job, model = self.job, self.model
-        if event in ("accumulate", "read") and job.wrapper == "DDP":
+        if event == "accumulate" and job.wrapper == "DDP":
             with model.no_sync():
                 job.backward(error(model(job.batch())[0], 1), model)
-            if event == "read" and is_chosen:
-                assert norm_of(model) > 0
 
         x = job.batch(TOO_LONG if is_chosen and event in ("skip", "retry") else None)
         try:

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from support.split.jobs import WIDTH, Job, Net, compare, error, expecting
+from support.split.jobs import PROBES, WIDTH, Job, Net, compare, counted, error, expecting
 from support.split.short import threshold
 from support.split.variable import set_variable
 from support.tiny_models import tiny
@@ -215,11 +215,12 @@ def loading_with_seeds(job):
 
 def loading_on_a_native_thread(job):
     """Python knows nothing of such a thread, except while it runs a callback."""
-    samples = queue.SimpleQueue()
+    PROBES["samples"] = samples = []
 
     def load(*_):
+        samples = counted("samples")  # The search does not find it, so no turn undoes its changes.
         libc = ctypes.CDLL(None)
-        draw = ctypes.CFUNCTYPE(None)(lambda: samples.put(random.random()))
+        draw = ctypes.CFUNCTYPE(None)(lambda: samples.append(random.random()))
         thread = ctypes.c_ulong()
         assert libc.pthread_create(ctypes.byref(thread), None, draw, None) == 0
         assert libc.pthread_join(thread, None) == 0
@@ -227,9 +228,9 @@ def loading_on_a_native_thread(job):
     model = job.wrap(WithoutDropout)
     job.nets[0].last.register_forward_hook(load)
     job.train(model, lambda x, _: error(model(x), x), steps=1)
-    while samples.qsize() < 5:
+    while len(samples) < 5:
         load()
-    job.log += [samples.get() for _ in range(5)]
+    job.log += samples[:5]
 
 
 def test_a_native_thread_draws_from_the_stream_of_its_own_rank(launch):

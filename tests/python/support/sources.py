@@ -28,7 +28,7 @@ FOREIGN = {
     "torch._models.wrap": "_gradient_checkpointing_func",
     "torch._split": "_clean_inflight_param_registry _current_frames _fields _getframe _make "
     "_replace _running_engine_backward",
-    "torch._models.turn.collectives": "_getframe",
+    "torch._models.call.collectives": "_getframe",
     "torch._models.call.frameworks": "_is_accelerate_prepared",
     "integrations.collectives": "_getframe",
     "integrations.split": "_metrics",

@@ -167,8 +167,5 @@ FOR_DDP = (
 FOR_FSDP = zero_through_data, average_swapped_in
 
 
-MIXED = "has read gradients before their average"
-
-
 def norm_of(model):
     return sum(p.grad.norm().item() for p in model.parameters() if p.grad is not None)

@@ -35,7 +35,7 @@ from seqsync.torch._plan.mask import Mask, is_window
 from seqsync.torch._plan.shapes import LAYER_MASKS_MAX
 from seqsync.torch._transport.group import register_hook
 from seqsync.torch._transport.layout import Layout
-from seqsync.torch._transport.memory import checksum
+from seqsync.torch._transport.memory import Download, checksum
 
 
 class Planned(NamedTuple):
@@ -64,10 +64,8 @@ class Call:
         self._steps: list[Step] = []
         self._planned: dict[tuple[tuple[int, ...], Mask | tuple[Mask, ...]], Planned] = {}
         self._exit = contextlib.ExitStack()  # unwinds at the end of the forward pass
-        step_count = self.runtime.step_count
-        self._compares_gradients = step_count < 3 or step_count % 3 == 0
         self._output_gradients: _GradientSummary | None = None
-        self._seed = checksum(torch.get_rng_state()) + (step_count << 32)
+        self._seed = checksum(torch.get_rng_state()) + (self.runtime.step_count << 32)
 
     @contextlib.contextmanager
     def running(self, device: torch.device, streams_differ: bool) -> Iterator[None]:
@@ -192,8 +190,6 @@ class Call:
 
     def expect_equal_gradients(self, outputs: Sequence[Tensor]) -> None:
         """Has the backward pass check that all ranks compute one loss from the whole `outputs`."""
-        if not self._compares_gradients:
-            return
         self._output_gradients = _GradientSummary(self.runtime.has_rounded_inputs)
         # A bound method could not take the mark that `unserializable_hook` sets.
         hook = unserializable_hook(functools.partial(self._output_gradients.add))
@@ -218,18 +214,18 @@ class _GradientSummary:
 
     def __init__(self, has_rounded_inputs: bool) -> None:
         self._has_rounded_inputs = has_rounded_inputs
-        self._total: Tensor | None = None
+        self._parts: list[Tensor | Download] = []  # They leave the GPU early, so nothing waits.
 
     def add(self, grad: Tensor | None) -> None:
         if grad is None or grad.is_complex():
             return
         summary = replicas.summary(grad, self._has_rounded_inputs)
-        self._total = summary if self._total is None else summary + self._total.to(summary.device)
+        self._parts.append(Download(summary) if summary.is_cuda else summary)
 
     def take(self) -> Tensor:
-        total = self._total
-        self._total = None
-        return torch.zeros(4, device="cpu") if total is None else total.cpu()
+        parts, self._parts = self._parts, []
+        on_host = (x.wait() if isinstance(x, Download) else x for x in parts)
+        return sum(on_host, torch.zeros(4, device="cpu"))
 
 
 def _single_mask(masks: Sequence[Mask]) -> Mask | None:

@@ -134,6 +134,7 @@ ESSENTIAL = Feature(
         "torch._dynamo.eval_frame": "cached_backends skip_code",
         "torch._dynamo.utils": "counters",
         "torch._ops": "HigherOrderOperator OpOverload OpOverloadPacket",
+        "torch._C._functions.TanhBackward0": "_saved_result",
         "torch._subclasses": "FakeTensor",
         "torch.Tensor": """
             _backward_hooks _base _make_wrapper_subclass _post_accumulate_grad_hooks _version""",

@@ -16,6 +16,7 @@ Read these first, in this order:
     moves.py         the collectives that change a layout
     operand_log.py   what the operators of a pass get besides sharded tensors
     operand_check.py checks that all ranks have computed with the same values
+    unseen_writes.py refuses a write through `.data` between a call and its backward pass
     call.py          the state that the tensors of one model call share
 
 The other folders each map their own files:

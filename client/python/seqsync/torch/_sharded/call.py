@@ -128,6 +128,8 @@ class SplitCall(Call):
     reads: Reads  # of its model
     is_part = False  # of a forward pass that the script's code continues on sharded outputs
     is_differentiable: Callable[[], bool] | None = None  # at present; None stands for always
+    backward_log: Any = None  # an `OperandLog`, unless the call is in a turn, which has its own
+    has_read_shards = False  # with `local_part`, so that the ranks' values are meant to differ
 
     def __init__(self, context: Context) -> None:
         super().__init__(context, turn_options(context.runtime))

@@ -31,11 +31,10 @@ import torch
 from torch import Tensor
 
 from seqsync import _patches
-from seqsync.errors import warn
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import decisions, operand_log
 from seqsync.torch._sharded import rules as rules  # importing them fills the tables
-from seqsync.torch._sharded.call import is_bypassed, may_split, running, source_line
+from seqsync.torch._sharded.call import is_bypassed, may_split, running
 from seqsync.torch._sharded.interop import bypass, unpatched
 from seqsync.torch._sharded.kernels import table
 from seqsync.torch._sharded.lone_reads import after
@@ -213,8 +212,6 @@ def _run(
         _guard_plain_operands(op, operands, targets)
 
     is_collective = str(getattr(op.func, "__module__", "")).startswith("torch.distributed")
-    if is_collective:
-        _warn_of_collective(op)
     if is_collective or op.name in _NEED_MEMORY:
         for x in sharded:
             if _exports_a_copy(op, x):
@@ -285,15 +282,6 @@ def _guard_plain_operands(op: Op, operands: list[Tensor], targets: list[Tensor])
             replacements[id(x)] = guarded
     if replacements:
         op.args, op.kwargs = replace_tensors((op.args, op.kwargs), replacements)
-
-
-def _warn_of_collective(op: Op) -> None:
-    is_watched = operand_log.active.log is not None  # such a call is repeated whole
-    if running.call and op.name.startswith(("all_", "reduce")) and not is_watched:
-        warn(
-            f"{op.name} at {source_line()} gets the whole batch on every rank, so a sum or a "
-            "gather counts it once for each; switch off the model's own synchronization"
-        )
 
 
 def _exports_a_copy(op: Op, x: Sharded) -> bool:

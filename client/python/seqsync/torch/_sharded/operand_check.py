@@ -1,7 +1,7 @@
-"""Checks that a turn has computed what its owner would have computed alone.
+"""Checks that a split pass has computed what one process would have computed alone.
 
-The owner runs its own code on its own state. So the turn is right if all ranks have applied the
-same operators to the same numbers and whole tensors, wherever these have come from. A repeated
+Each rank runs the model's code in its own process. So the pass is right if all ranks have applied
+the same operators to the same numbers and whole tensors, wherever these have come from. A repeated
 pass must also have done what the first one did.
 
 Unlike a comparison with a whole call, this needs no further pass, and dropout does not disturb it.
@@ -17,6 +17,9 @@ another index. Neither may end a run. So two logs are read in order, up to their
 The outputs are compared in either case, by their distance, since a custom function may read
 values that no log shows. The ranks of one pass gather the same shards, so their outputs are as near
 as operands. Those of a repeat have the noise of all layers.
+
+One rank may read a value only to log it, as with `if rank == 0: print(loss.item())`. So a
+difference counts only if it remains without the operators that lead to nothing but such reads.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from seqsync.errors import UnsupportedError, warn
+from seqsync.errors import UnsupportedError
 from seqsync.torch._sharded.operand_log import LoggedNode, LoggedOperator, OperandLog
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import Download, finish_checksums, stack_checksums
@@ -44,12 +47,12 @@ from seqsync.torch._transport.memory import Download, finish_checksums, stack_ch
 _OPERAND_LIMITS = {"float32": 1e-4, "tf32": 3e-3, "16 bits": 3e-2}
 _OUTPUT_LIMITS = {"float32": 1e-4, "tf32": 1e-2, "16 bits": 0.15}
 _SCALAR_LIMIT = 1e-5  # of a Python float, which may come from `item()` of a plain tensor
-_LIMIT_AFTER_CHOICES = 0.5  # some tokens may have taken other experts or codes
+_LIMIT_AFTER_CHOICES = 0.15  # some tokens may have taken other experts or codes
 _LEAST_OUTPUT_NORM = 0.1  # on GPUs; a loss near 0 may be the difference of large terms
 _LARGEST = 1e9  # the minimum of a dtype in a mask must not hide its other values
-_REMEDY = (
-    "pass that value to the model as an argument, or keep it in an attribute of a module "
-    "that is not a Queue"
+_REMEDY = "pass that value to the model as an argument, or keep it in an attribute of a module"
+_REMEDY_WITHOUT_TURNS = (
+    "make that value equal on all ranks, as with one seed for the model's own generators"
 )
 
 
@@ -81,6 +84,7 @@ class _Entry(NamedTuple):
     is_result: bool
     nodes: Sequence[LoggedNode]  # of a compiled function
     skipped_axes: list[tuple[int, ...]]  # of each tensor, which is large and expanded along them
+    only_reads: bool  # as for a log
 
     @property
     def checksums(self) -> list[int]:
@@ -108,6 +112,9 @@ class _Record(NamedTuple):
     operators: list[_Entry]
     trained_outputs: _Entry
     other_outputs: _Entry  # such as an accuracy
+
+    def without_reads(self) -> _Record:
+        return self._replace(operators=[x for x in self.operators if not x.only_reads])
 
 
 class Operands:
@@ -140,21 +147,28 @@ class Operands:
             sums = stack_checksums([x for x in log.summaries if not isinstance(x, Tensor)])
         self._checksums = None if sums is None else Download(sums)
 
-    def check(self, group: Group, first: Operands | None) -> None:
+    def check(
+        self,
+        group: Group,
+        first: Operands | None = None,
+        in_turn: bool = True,
+        may_differ: bool = False,
+    ) -> None:
         """Raises on all ranks if their logs differ, or one from that of the `first` pass.
 
-        It is collective.
+        A rank passes `may_differ` if the script has asked for values of its own. Collective.
         """
         changed = None
         if first and first._digest != self._digest:
             changed = self._place_of_fault(first._record, is_repeat=True)
-        digests, have_changed = zip(*group.numbers(self._digest, bool(changed)), strict=True)
-        if len(set(digests)) > 1:
+        by_rank = group.numbers(self._digest, bool(changed), may_differ)
+        digests, have_changed, are_excused = zip(*by_rank, strict=True)
+        if len(set(digests)) > 1 and not any(are_excused):
             reference = group.objects(self._record if group.rank == 0 else None)[0]
             if place := _first_of_group(group, self._place_of_fault(reference, is_repeat=False)):
                 raise UnsupportedError(
                     f"the ranks give different values to {place}, although they compute the same "
-                    f"batch; {_REMEDY}"
+                    f"batch; {_REMEDY if in_turn else _REMEDY_WITHOUT_TURNS}"
                 )
         if any(have_changed):
             place = _first_of_group(group, changed)
@@ -165,11 +179,14 @@ class Operands:
 
     def _place_of_fault(self, other: _Record, is_repeat: bool) -> str | None:
         """Names the first operator or output that differs from `other` by more than noise."""
-        return self._faulty_operator(other) or self._faulty_output(other, is_repeat)
+        place = self._faulty_operator(self._record, other)
+        if place:
+            place = self._faulty_operator(self._record.without_reads(), other.without_reads())
+        return place or self._faulty_output(other, is_repeat)
 
-    def _faulty_operator(self, other: _Record) -> str | None:
+    def _faulty_operator(self, own: _Record, other: _Record) -> str | None:
         has_noise = False  # in an operator on plain tensors, which the log does not show
-        for mine, theirs in itertools.zip_longest(self._record.operators, other.operators):
+        for mine, theirs in itertools.zip_longest(own.operators, other.operators):
             if mine is None or theirs is None:
                 return str((mine or theirs).place)
             if node := _faulty_node(mine.nodes, theirs.nodes):
@@ -196,13 +213,6 @@ class Operands:
         mine, theirs = _comparable(self._record.trained_outputs, other.trained_outputs)
         if not mine.is_near(theirs, widest, self._least_norm):
             return mine.place
-        if not mine.is_near(theirs, _OUTPUT_LIMITS["16 bits"]):
-            warn(
-                f"two computations of one batch differ much in {mine.place}. Kernels that are not "
-                "deterministic can cause that. If instead a custom function reads "
-                f"a value that has changed, the gradients are wrong; {_REMEDY}",
-                key="distant outputs",
-            )
         # The owner's script has the other outputs from the first pass. One flipped choice may
         # change them by any amount, as it does an accuracy.
         has_noise = has_diverged or not mine.is_near(theirs, 0)
@@ -216,9 +226,8 @@ class Operands:
     def _has_same_operands(self, other: _Record) -> bool:
         """Returns False if a noisy result has come back as an operand, or has chosen a branch."""
         limit = _OPERAND_LIMITS[self._precision]
-        mine, theirs = (
-            [x for x in each.operators if not x.is_result] for each in (self._record, other)
-        )
+        records = self._record.without_reads(), other.without_reads()
+        mine, theirs = ([x for x in each.operators if not x.is_result] for each in records)
         if len(mine) != len(theirs):
             return False
         pairs = list(map(_comparable, mine, theirs))
@@ -251,11 +260,13 @@ class Operands:
 
     @functools.cached_property
     def _record(self) -> _Record:
-        *operators, trained_outputs, other_outputs = map(self._with_values, self._log.entries)
+        reads = _only_reads(self._log.entries)
+        entries = map(self._with_values, self._log.entries, reads)
+        *operators, trained_outputs, other_outputs = entries
         earlier = self._forward._record.operators if self._forward else []
         return _Record(earlier + operators, trained_outputs, other_outputs)
 
-    def _with_values(self, logged: LoggedOperator) -> _Entry:
+    def _with_values(self, logged: LoggedOperator, only_reads: bool) -> _Entry:
         return _Entry(
             place=f"{logged.name} at {logged.file}:{logged.line}",
             text=repr((logged.name, [float if type(x) is float else x for x in logged.numbers])),
@@ -264,7 +275,18 @@ class Operands:
             is_result=logged.is_result,
             nodes=logged.graph.nodes,
             skipped_axes=[self._log.skipped_axes[i] for i in logged.tensors],
+            only_reads=only_reads,
         )
+
+
+def _only_reads(entries: Sequence[LoggedOperator]) -> list[bool]:
+    """Returns for each entry whether all that follows from it ends in a read, such as `item()`."""
+    reads: set[int] = set()  # the ids of those entries' `users`
+    for x in reversed(entries):
+        if x.users is not None and (x.users or x.is_read):
+            if all(id(user.users) in reads for user in x.users):
+                reads.add(id(x.users))
+    return [id(x.users) in reads for x in entries]
 
 
 def _comparable(x: _Entry, y: _Entry) -> tuple[_Entry, _Entry]:

@@ -5,6 +5,9 @@
 Each rank takes these from its own process. operand_check.py compares the
 ranks' logs. A sharded operand needs no entry, since it follows from earlier ones. A result that
 leaves the sharded tensors gets one, as that of `item()` does, since it may come back as an operand.
+
+A kernel or a custom function without a rule may read any value of its process. It runs whole on
+each rank, so its results and gradients must be equal on all ranks, and get entries too.
 """
 
 from __future__ import annotations
@@ -27,7 +30,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 from seqsync._packages import is_of_seqsync
 from seqsync._patching import patched
 from seqsync.torch._internals import compat
-from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.semantics.views import root_of
+from seqsync.torch._sharded.tensor import Sharded, is_split
 from seqsync.torch._transport.memory import StartedChecksum, start_checksum
 
 T = TypeVar("T")
@@ -44,6 +49,7 @@ _EXPORTS = frozenset(
     "item tolist numpy equal allclose is_nonzero __array__ __bool__ __contains__ __float__ "
     "__index__ __int__".split()
 )
+_LAST_READS = "detach", "cpu"  # A log keeps their results for later.
 _ROUNDINGS = frozenset("round floor ceil trunc sign".split())
 # These allocate buffers that they fill at once: shards, gathered weights and offloaded activations.
 _FRAMEWORKS = (
@@ -84,16 +90,20 @@ class LoggedOperator(NamedTuple):
     tensors: list[int]  # their positions in `OperandLog.summaries`
     is_result: bool = False  # it describes the result of the operator, and not its operands
     graph: LoggedGraph = LoggedGraph()  # of a compiled function
+    # The operators that have got its sharded results, or None if it may have other effects
+    users: list[LoggedOperator] | None = None
+    is_read: bool = False  # it usually only hands values to a log
 
 
 class OperandLog:
-    """The operators of one forward pass."""
+    """The operators of one pass."""
 
     def __init__(self) -> None:
         self.entries: list[LoggedOperator] = []
         self.summaries: list[Tensor | StartedChecksum] = []  # the former for floats
         self.skipped_axes: list[tuple[int, ...]] = []  # for each summary; see `_expanded_axes`
         self.weights: set[int] = set()  # the ids of the parameters among the operands
+        self.plain: set[int] = set()  # likewise of the other plain tensors, or of their bases
         self.has_16_bits = False
         self.has_choices = False  # an operator has turned floats into indices or flags
         self.trains_on_choices = False  # as a router does, and unlike an accuracy
@@ -101,6 +111,7 @@ class OperandLog:
         self.has_tensor_hooks = False  # the model has registered one
         self.has_functions = False  # it has applied a custom autograd function
         self.has_inner_backward = False  # it has run a backward pass itself
+        self.has_changed_gradients = False  # in a hook
         self._positions: dict[int, tuple[weakref.ref[Tensor], int, int]] = {}  # by a tensor's id
         self._chosen = WeakIdKeyDictionary()  # the tensors that follow from such a choice
 
@@ -111,16 +122,18 @@ class OperandLog:
         frame = _caller()
         if is_of_seqsync(frame) or _is_in_own_hook():
             return paused(compute)
+        position = len(self.entries)
         self._add_operands(name, () if name in CONVERSIONS else operands, frame)
         follows_choice = self._has_chosen(operands)
         self.trains_on_choices |= follows_choice and writes  # through any view of the target
         result = paused(compute)
-        if name in _EXPORTS:
-            self._add_result(name, [result.tobytes() if isinstance(result, np.ndarray) else result])
-            return result
-        if isinstance(result, int) and len(operands) == 1:
+        if isinstance(result, int) and len(operands) == 1 and name not in _EXPORTS:
             # It is a query such as `data_ptr()`, which an autotuner repeats by its rank's clock.
             self.entries.pop()
+            return result
+        self._link(position, operands, result, writes)
+        if name in _EXPORTS:
+            self._add_result(name, [result.tobytes() if isinstance(result, np.ndarray) else result])
             return result
         # In these cases, a plain result may have values that no entry has shown.
         is_unlogged = writes or name in CONVERSIONS or name.startswith(("new_", "_base", "empty"))
@@ -130,6 +143,24 @@ class OperandLog:
                 if follows_choice:
                     self._note_chosen(x)
         return result
+
+    def _link(
+        self, position: int, operands: Sequence[object], result: object, writes: bool
+    ) -> None:
+        """Joins the entry at `position` to the entries that have made its sharded operands."""
+        entry = self.entries[position]
+        given = _sharded_in(operands)
+        made = [y for y in _sharded_in([result]) if id(y) not in map(id, given)]
+        if not writes:
+            is_read = not made or entry.name in _LAST_READS
+            entry = self.entries[position] = entry._replace(users=[], is_read=is_read)
+        for x in given:
+            if x.users is not None:
+                x.users.append(entry)
+            if root_of(x).is_from_unknown_code and _reads_values(entry.name, x, made):
+                self._describe_tensor(x.local, entry)
+        for x in made:
+            x.users = entry.users
 
     def _note_tensor(self, name: str, operand: object, x: Tensor, is_unlogged: bool) -> None:
         """Notes the precision of the result `x`, and what the model can learn of its values."""
@@ -167,7 +198,7 @@ class OperandLog:
 
     def _add_result(self, name: str, values: Iterable[object]) -> None:
         operator = self.entries[-1]
-        entry = LoggedOperator(name, operator.file, operator.line, [], [], is_result=True)
+        entry = operator._replace(name=name, numbers=[], tensors=[], is_result=True)
         self._describe(values, entry)
         self.entries.append(entry)
 
@@ -179,6 +210,12 @@ class OperandLog:
             self._add_operands(name, operands, _caller(skips_seqsync=True))
             if graph:
                 self.entries[-1] = self.entries[-1]._replace(graph=graph)
+
+    def note_unknown(self, x: Sharded) -> None:
+        """Has later operators log the whole `x`, which a kernel without a rule may have written."""
+        if x.dtype.is_floating_point and not is_split(x) and x.compute is None:
+            root_of(x).is_from_unknown_code = True
+            self._positions.pop(id(x.local), None)  # PyTorch does not count such a write.
 
     def _add_operands(self, name: str, operands: Iterable[object], frame: FrameType) -> None:
         entry = LoggedOperator(name, frame.f_code.co_filename, frame.f_lineno, [], [])
@@ -222,11 +259,12 @@ class OperandLog:
         if isinstance(base := compat.base_of(x), nn.Parameter):  # weights.py compares those
             self.weights.add(id(base))
             return
+        self.plain.add(id(base))
         reference, writes, position = self._positions.get(id(x), (None, 0, 0))
         if reference is None or reference() is not x or writes != compat.write_count(x):
             position = len(self.summaries)
             self.skipped_axes.append(_expanded_axes(x))
-            self.summaries.append(_summary(x, self.skipped_axes[-1]))
+            self.summaries.append(summary(x))
             self.has_16_bits |= x.is_floating_point() and x.itemsize == 2
             self._positions[id(x)] = weakref.ref(x), compat.write_count(x), position
         entry.numbers.append(tuple(x.shape))
@@ -246,6 +284,25 @@ def recording(log: OperandLog | None) -> contextlib.AbstractContextManager[None]
     return patched(active, "log", log)
 
 
+def in_backward_of(call: SplitCall) -> contextlib.AbstractContextManager[None]:
+    """Surrounds the model's code in a backward pass, which autograd may run on any thread."""
+    if call.backward_log is None or not compat.in_backward():
+        return contextlib.nullcontext()
+    return recording(call.backward_log)
+
+
+def add_gradients(call: SplitCall, name: str, grads: Sequence[Tensor | None]) -> None:
+    """Records the whole gradients that a hook or a backward method of the model has made."""
+    with in_backward_of(call):
+        if log := current():
+            log.add(name, grads)
+
+
+def note_changed_gradient() -> None:
+    if active.log:
+        active.log.has_changed_gradients = True
+
+
 def current() -> OperandLog | None:
     return None if active.is_paused or compat.in_transform() else active.log
 
@@ -257,11 +314,29 @@ def is_constant(x: object) -> bool:
 
 def is_called_by_model() -> bool:
     """Returns whether the running operator is logged, and no framework has called it."""
+    if current() is None:
+        return False
     frame = sys._getframe()
     while frame.f_back and frame.f_globals.get("__name__") in _PASSING:
         frame = frame.f_back
-    is_of_framework = str(frame.f_globals.get("__name__")).startswith(_FRAMEWORKS)
-    return current() is not None and not is_of_framework
+    return not str(frame.f_globals.get("__name__")).startswith(_FRAMEWORKS)
+
+
+def _sharded_in(values: Iterable[object]) -> list[Sharded]:
+    found = []
+    for x in values:
+        if type(x) is Sharded:
+            found.append(x)
+        elif type(x) is tuple or type(x) is list:
+            found += _sharded_in(x)
+    return found
+
+
+def _reads_values(name: str, x: Sharded, results: list[Sharded]) -> bool:
+    """Returns False for a view, which may leave out memory that a kernel has never written."""
+    if is_split(x) or name.startswith(("new_", "empty")) or name.endswith("_like"):
+        return False
+    return bool(results) and not any(root_of(y) is root_of(x) for y in results)
 
 
 def _is_in_own_hook() -> bool:
@@ -295,10 +370,10 @@ def _expanded_axes(x: Tensor) -> tuple[int, ...]:
 
 
 @compat.unrecorded
-def _summary(x: Tensor, skipped_axes: tuple[int, ...]) -> Tensor | StartedChecksum:
+def summary(x: Tensor) -> Tensor | StartedChecksum:
     """Returns a few numbers that change with `x`. It reads `x` once, and waits for no GPU."""
     x = x.detach()
-    for axis in skipped_axes:
+    for axis in _expanded_axes(x):
         x = x.narrow(axis, 0, 1)
     if x.is_complex():
         x = torch.view_as_real(x.resolve_conj())

@@ -163,9 +163,14 @@ def read_bytes(rows: Sequence[torch.Tensor]) -> list[bytes]:
     return results
 
 
+def bits_of(x: torch.Tensor) -> torch.Tensor:
+    """The bytes of a plain tensor, on its device. They are a view if `x` is contiguous."""
+    return as_bytes(dense_words(x, x.device))
+
+
 def checksum_on_device(x: torch.Tensor) -> torch.Tensor:
     """A checksum of a plain tensor, which stays on its device."""
-    words = as_bytes(dense_words(x, x.device)).view(_WORDS[min(x.itemsize, 4)])
+    words = bits_of(x).view(_WORDS[min(x.itemsize, 4)])
     total = torch.zeros((), dtype=torch.int64, device=x.device)
     for number, part in enumerate(words.split(_PART)):
         z = torch.arange(number * _PART, number * _PART + len(part), device=x.device) << 32

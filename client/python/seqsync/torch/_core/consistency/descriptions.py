@@ -12,7 +12,7 @@ import pathlib
 import types
 import zlib
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,9 +20,8 @@ import torch
 from torch import Tensor, nn
 
 from seqsync import _packages
-from seqsync.errors import warn
 from seqsync.torch._core import containers
-from seqsync.torch._core.structure import Leaf, tensors_of
+from seqsync.torch._core.structure import Leaf
 from seqsync.torch._transport.memory import checksum, checksums
 
 # Their `repr` shows their value.
@@ -105,37 +104,3 @@ def _show_all(values: Any, is_ordered: bool) -> str | None:
     if len(texts) < len(values):
         return None
     return f"({', '.join(texts if is_ordered else sorted(texts))})"
-
-
-def warn_of_hidden_data(leaves: list[Leaf]) -> None:
-    """Names the first leaf that may hold a part of the batch where seqsync cannot reach it."""
-    for path, value, _ in leaves:
-        if _may_hide_data(value):
-            warn(
-                f"seqsync cannot look into {path}, a {type(value).__name__}, so it cannot check "
-                "that all ranks pass the same batch; put its tensors in a dict, a list or the "
-                "attributes of an object"
-            )
-            return
-
-
-def _may_hide_data(value: Any) -> bool:
-    if type(value) in containers.SCALARS or isinstance(value, (Tensor, *_NO_DATA)):
-        return False
-    if isinstance(value, _FUNCTIONS):
-        return bool(tensors_of(list(_captured(value))))
-    for base in type(value).__mro__:
-        if containers.package_of(base) in _NO_DATA_PACKAGES:
-            return False
-    return type(value) is not object and not _is_array(value) and _show(value) is None
-
-
-def _captured(function: Any) -> Iterator[object]:
-    """Yields the values that a function has been given in advance."""
-    if isinstance(function, functools.partial):
-        yield function.args, function.keywords
-    elif isinstance(function, types.MethodType):
-        yield function.__self__
-    else:
-        yield function.__defaults__
-        yield from containers.closure_values(function)

@@ -21,6 +21,7 @@ from seqsync.errors import warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.gpu.idle_gpu import IdleProbes
 from seqsync.torch._internals import compat, tree
+from seqsync.torch._models.call.checks import CallChecks
 from seqsync.torch._models.explain.counts import Counts, counting
 from seqsync.torch._models.explain.report import (
     NOTABLE_BYTES,
@@ -379,6 +380,7 @@ class RecordedCall(SplitCall):
     def __init__(self, context: Context, record: StepRecord) -> None:
         super().__init__(context)
         self.footprint: Footprint | None = None  # if it was measured
+        self.checks: CallChecks | None = None  # outside a turn
         self._record = record
         self._may_train = torch.is_grad_enabled()
 
@@ -389,7 +391,14 @@ class RecordedCall(SplitCall):
     def enter_backward(self) -> None:
         super().enter_backward()
         if compat.in_backward():
+            if self.checks:
+                self.checks.before_backward()
             losses = self.footprint.losses if self.footprint else ()
             for loss in () if self.deferred_head else losses:  # each rank has computed a shard
                 loss.computed = max(loss.computed, loss.elements / self.group.size)
             self._record.end()
+
+    def after_backward(self) -> None:
+        super().after_backward()
+        if self.checks:
+            self.checks.after_backward()

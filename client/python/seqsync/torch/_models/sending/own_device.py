@@ -3,7 +3,7 @@
     model(batch, device=local_rank)     # the model calls `x.to(device)`
 
 A `torch.device` is translated whenever it is sent. These functions do that for its other spellings.
-A mistake is never silent: PyTorch refuses mixed devices, and operand_check.py a number that differs.
+A mistake is never silent: PyTorch refuses mixed devices, and operand_check.py differing numbers.
 """
 
 from __future__ import annotations

@@ -174,6 +174,7 @@ class _Resumed:
             if call:
                 call.enter_backward()
                 if not running.call:
+                    stack.enter_context(operand_log.in_backward_of(call))
                     stack.enter_context(call.surrounding_hooks())
                     stack.enter_context(watching_plain_tensors())
                     if operand_log.active.log:

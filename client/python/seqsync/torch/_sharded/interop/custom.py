@@ -71,6 +71,7 @@ def local_part(x: Tensor) -> Tensor:
     if type(x) is not Sharded:
         return x
     source = source_of(x)
+    x.call.has_read_shards |= is_split(source)
     if source.head:  # the logits stay deferred, because those of the other ranks may stay so
         source.misses_gradient |= torch.is_grad_enabled()
         return source.head.compute()

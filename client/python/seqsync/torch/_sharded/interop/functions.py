@@ -11,6 +11,7 @@ hooks. Any other runs on gathered tensors.
 from __future__ import annotations
 
 import functools
+import sys
 import types
 import weakref
 from collections.abc import Callable
@@ -19,11 +20,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.autograd import Function
+from torch.autograd.function import BackwardCFunction
 
-from seqsync import _patches
+from seqsync import _packages, _patches
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._sharded import operand_log
-from seqsync.torch._sharded.call import is_bypassed, running
+from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.interop import block, checkpoints
 from seqsync.torch._sharded.interop.entry import entered
@@ -125,7 +127,7 @@ def _apply_by_rule(
 ) -> object:
     rule = BY_TARGET.get(cls) or table.rule_of(cls)
     if log := operand_log.current():
-        log.add(cls.__name__, args)
+        log.add(cls.__name__, (*args, *kwargs.values()))
     if running.call and args and _is_body(args[0], f"{cls.__module__}.{cls.__qualname__}"):
         # Only the route below notices a write to the gathered view of a split tensor.
         has_gathered_view = any(is_tracked(x) and not is_split(x) for x in operands)
@@ -181,7 +183,25 @@ def _apply_to_plain(
         with_dense_gradients(result)
         for y in tensors_in([result], []):
             foreign.expose(y)  # its backward method may not be linear in the gradient
+    if running.call and operand_log.current() and _is_of_script(cls):
+        _log_gradients(running.call, cls.__name__, result)
     return result
+
+
+@functools.lru_cache(1024)
+def _is_of_script(cls: type[Function]) -> bool:
+    """Returns False for a library's function, which may move a rank's own weights, as ZeRO's do."""
+    file = str(getattr(sys.modules.get(cls.__module__), "__file__", ""))
+    return not (_packages.is_installed(file) or cls.__module__.startswith("seqsync."))
+
+
+def _log_gradients(call: SplitCall, name: str, result: object) -> None:
+    """Lets the ranks compare what the backward method returns, since it may read any value."""
+    nodes = (y.grad_fn for y in tensors_in([result], []) if type(y) is Tensor)
+    node: Any = next((x for x in nodes if isinstance(x, BackwardCFunction)), None)
+    if node is not None:
+        place = f"the backward method of {name}"
+        node.register_hook(lambda grads, _: operand_log.add_gradients(call, place, grads))
 
 
 def _apply_identity(cls: type[Function], state: object, *args: object) -> tuple[object, ...]:
@@ -219,6 +239,7 @@ class _FunctionCall:
         self._operands = operands
         self._call = running.call or operands[0].call
         self._written: list[tuple[Sharded, Tensor]] = []  # operands, and their gathered copies
+        self._has_run_whole = False
 
     def run(self, args: tuple[object, ...], kwargs: dict[str, object], rule: Rule | None) -> object:
         if rule:
@@ -227,6 +248,10 @@ class _FunctionCall:
         result = observer.observe(self._name, (args, kwargs), run)
         for x, copy in self._written:
             views.keep_write(x, copy)
+        if self._has_run_whole and (log := operand_log.active.log):
+            for y in tensors_in([result], []):
+                if type(y) is Sharded:
+                    log.note_unknown(y)
         return result
 
     def _try_rule(self, rule: Rule, op: Op) -> object:
@@ -243,6 +268,7 @@ class _FunctionCall:
 
     def _run_whole(self, /, *args: object, **kwargs: object) -> object:
         call = self._call
+        self._has_run_whole = True
         has_gathered = any(map(is_split, self._operands))
         runs_on_all_ranks = running.call is not None or has_gathered
         if has_gathered and call.group.size > 1 and not compat.in_backward():
@@ -264,6 +290,8 @@ class _FunctionCall:
             for y in tensors_in([result], []):
                 if y.requires_grad:  # its backward method may not be linear in the gradient
                     call.group.average_gradient(y)
+            if operand_log.active.log and not running.script_hook:
+                _log_gradients(call, self._name, result)
         return result
 
 

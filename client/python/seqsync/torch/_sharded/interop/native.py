@@ -60,5 +60,7 @@ def _run_eagerly(
     if is_bypassed() or name in (_extensions.TRITON, "_to_dlpack"):
         for x in sharded:
             x.data_ptr()  # makes `x` and its views whole, so that they see any write
+            if log := operand_log.current():
+                log.note_unknown(x)
         args, kwargs = each_tensor((args, kwargs), full_tensor)
     return operand_log.paused(lambda: functions.run_whole(name, function, *args, **kwargs))

@@ -2,56 +2,44 @@
 
     padded = torch.cat([x, torch.empty(...)])   # the model never reads the padding
 
-operand_check.py cannot know which elements an operator reads, and would take such leftovers for a value
-that differs between the ranks.
+operand_check.py cannot know which elements an operator reads, and would take such leftovers for a
+value that differs between the ranks.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.overrides import TorchFunctionMode
 
+from seqsync import _patches
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import operand_log
-
-_ALLOCATORS = {
-    *(torch.empty, torch.empty_like, torch.empty_strided),
-    *(Tensor.new_empty, Tensor.new_empty_strided),
-}
+from seqsync.torch._sharded.operators import Function
 
 
 def zeroed(has_tiles: bool) -> contextlib.AbstractContextManager[object]:
     """Returns a block in which the model's new tensors are zero.
 
-    It leaves compiled models alone. Dynamo guards the active modes, so a checkpoint would recompute
+    It leaves compiled models alone. Dynamo guards these functions, so a checkpoint would recompute
     with another graph. The tensors that a graph makes are not logged anyway.
     """
-    return contextlib.nullcontext() if has_tiles or compat.uses_compile() else _ZeroedMemory()
+    if has_tiles or compat.uses_compile():
+        return contextlib.nullcontext()
+    return _patches.allocators.wrapped(_allocate)
 
 
-def paused() -> contextlib.AbstractContextManager[object]:
-    """Returns a block for seqsync's own work on each weight, which the mode would slow down."""
-    is_innermost = _ZeroedMemory in map(type, compat.function_modes()[-1:])
-    return compat.without_innermost_mode() if is_innermost else contextlib.nullcontext()
-
-
-class _ZeroedMemory(TorchFunctionMode):
-    def __torch_function__(
-        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
-    ) -> Any:
-        kwargs = compat.all_options(func, kwargs)
-        result = func(*args, **kwargs)
-        # The model may have begun to compile inside this call.
-        if type(result) is not Tensor or torch.compiler.is_dynamo_compiling():
-            return result
-        if func in _ALLOCATORS and "out" not in kwargs and operand_log.is_called_by_model():
-            _fill_with_zeros(result)
+@compat.never_begins_graph
+def _allocate(original: Function, /, *args: Any, **kwargs: Any) -> Any:
+    result = original(*args, **kwargs)
+    # The model may have begun to compile inside this call.
+    if type(result) is not Tensor or torch.compiler.is_dynamo_compiling():
         return result
+    if "out" not in kwargs and operand_log.is_called_by_model():
+        _fill_with_zeros(result)
+    return result
 
 
 @compat.unrecorded

@@ -8,6 +8,7 @@ Plain tensors consult no `__torch_function__`, so these methods are replaced whi
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -17,14 +18,18 @@ from seqsync import _patches
 from seqsync._patching import TemporaryPatch
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import operand_log
+from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.interop import inner_backward
 from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.tensor import (
     Uncomputed,
     full_tensor,
     is_split,
+    version_of,
 )
 from seqsync.torch._transport import group
+
+Hook = Callable[[Tensor], Tensor | None]
 
 
 # Dynamo would compile these two into a use of `x.data`, which calls them again.
@@ -49,15 +54,34 @@ def watching_plain_tensors() -> TemporaryPatch:
 
 
 @compat.uncompiled
-def register_hook(x: Tensor, hook: Callable[[Tensor], Tensor | None]) -> object:
-    if log := operand_log.active.log:
-        log.has_tensor_hooks |= not (_is_own(hook) or compat.is_fsdp_hook_on_output(hook))
+def register_hook(x: Tensor, hook: Hook) -> object:
+    log = operand_log.active.log
+    if log and not (_is_own(hook) or compat.is_fsdp_hook_on_output(hook)):
+        log.has_tensor_hooks = True
+        if running.call and type(x) is Tensor and x.grad_fn and operand_log.current():
+            hook = _logged(running.call, hook)
     foreign.before_hook(x)
     return group.register_hook(x, hook)
 
 
+def _logged(call: SplitCall, hook: Hook) -> Hook:
+    """Lets the ranks compare a gradient that `hook` changes. Its operators get no entries."""
+
+    @functools.wraps(hook)
+    def run(grad: Tensor) -> Tensor | None:
+        version = version_of(grad)
+        returned = hook(grad)
+        result = grad if returned is None else returned
+        if result is not grad or version_of(grad) != version:
+            operand_log.note_changed_gradient()
+            operand_log.add_gradients(call, "a gradient's hook", [result])
+        return returned
+
+    return run
+
+
 def _is_own(hook: object) -> bool:
-    """A function mode leads seqsync's hooks to the patch too, although they use the original."""
+    """A script's function mode leads seqsync's hooks here too, although they use the original."""
     return str(getattr(getattr(hook, "func", hook), "__module__", "")).startswith("seqsync.torch._")
 
 

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import SplitCall, agreed, trusted
 from seqsync.torch._sharded.interop import checkpoints
 from seqsync.torch._sharded.lone_reads import reads
@@ -117,7 +118,7 @@ def _run(
 ) -> Gradients | None:
     """Calls `hook`. `incoming` equals `local`, but has None where autograd has filled in zeros."""
     call.enter_backward()
-    with trusted():
+    with trusted(), operand_log.in_backward_of(call):
         with agreed():
             grads = tuple(
                 None if grad is None else operand.read(call, grad)
@@ -130,6 +131,7 @@ def _run(
         changed = list(local)
         for i, (operand, result) in enumerate(zip(operands, results, strict=True)):
             if result is not grads[i] or version_of(result) != versions[i]:
+                operand_log.note_changed_gradient()
                 changed[i] = operand.write(call, result)
     return tuple(changed)
 

@@ -81,6 +81,11 @@ def is_received(node: Node) -> bool:
     return _RECEIVED in _marks(node)
 
 
+def is_from_parameters(x: Tensor) -> bool:
+    """Whether the plain `x` follows from parameters alone, and has met a shard."""
+    return x.grad_fn is not None and _FROM_PARAMETERS in _marks(x.grad_fn)
+
+
 def is_exposed(x: Tensor) -> bool:
     return x.grad_fn is not None and _EXPOSED in _marks(x.grad_fn)
 

@@ -149,7 +149,7 @@ class EarlyGradients:
         self._find_weights = find_weights  # a turn may show further ones
         self._weights: list[Tensor] = []
         self.expected: Between | None = None  # known once this rank serves a turn early
-        self.line_of_read: str | None = None  # that has only read the gradients of such a turn
+        self.line_of_use: str | None = None  # that has used the gradients of such a turn
         self._has_cleared_some = False
         self._hidden: list[tuple[Tensor, Tensor]] = []
         self._stamps: list[tuple[int, int]] = []
@@ -182,8 +182,8 @@ class EarlyGradients:
             between = Between.CLEARS
         else:
             between = Between.CHANGES
-        if use and between is Between.CHANGES and use.has_only_read():
-            self.line_of_read = use.line
+        if use and between is Between.CHANGES and self.expected is Between.NOTHING:
+            self.line_of_use = use.line
         while self._hidden:
             p, grad = self._hidden.pop()
             p.grad = grad if p.grad is None else p.grad.add_(grad)

@@ -8,8 +8,7 @@ Turns leave each rank with a part of all gradients of its group. Their average i
 other use of them is. Summing each turn's gradients on its owner costs a reduction and a second set
 of gradients. So that is done until the first average, and after it only if the script needs it.
 
-A script that begins to *read* them later gets a warning, and its own gradients from the next step
-on. One that begins to *change* them later gets an error, since its weights would differ.
+A script that begins to use them later gets an error, before its optimizer's next step.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from seqsync._packages import with_script_line
-from seqsync.errors import UnsupportedError, warn
+from seqsync.errors import UnsupportedError
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split.backward import parking
 from seqsync.torch._split.state.weight_access import GradientUse
@@ -65,17 +64,13 @@ class LocalGradients:
         self._use = None
 
     def check(self) -> None:
-        """Raises if the script has changed mixed gradients, other than to clear them."""
+        """Raises if the script has used mixed gradients, other than to clear them."""
         use = self._use
         if use is None or use.line is None:
             return
         grads = (p.grad for p in self._find_weights())
         if not any(grad is not None and grad.any() for grad in grads):
             self.end()
-        elif use.has_only_read():
-            warn_of_mixed_reading(use.line)
-            self.report_cost(use.line)
-            self._use = GradientUse(self._find_weights(), self.are_mixed)
         else:
             self._note_use(use.line)
 
@@ -109,15 +104,6 @@ class LocalGradients:
                 "are averaged; that costs a reduction in each turn, and a second set of gradients"
             )
         self._are_used = True
-
-
-def warn_of_mixed_reading(line: str) -> None:
-    """Warns once that `line` has not seen the gradients of this rank's own batches."""
-    warn(
-        f"{line} has read gradients before their average. In this one step, they were this rank's "
-        "part of the gradients of all its group's batches; later readings are of its own batches",
-        key=("mixed reading", line),
-    )
 
 
 @contextlib.contextmanager

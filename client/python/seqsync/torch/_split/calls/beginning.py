@@ -36,7 +36,6 @@ from seqsync.torch._split.prediction.planner import TurnPlan
 from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.state import frozen
-from seqsync.torch._split.state.reach import shown
 from seqsync.torch._split.turns import request
 from seqsync.torch._split.turns.relay import CallInTurns
 from seqsync.torch._split.waiting import holding, obstacles, signals
@@ -155,7 +154,7 @@ class Beginning:
         self._check_weights(saved)
         self._check_averaged(saved, summaries)
         if not retry:  # The other groups have made this check in the first attempt, and gone on.
-            self._check_threads(saved, is_second_attempt=any(x.has_result for x in summaries))
+            self._check_state(saved, is_second_attempt=any(x.has_result for x in summaries))
         for p in saved.weights.trainable:
             model.weights.add(p)
         expects_wait = any(x.expects_wait for x in summaries)
@@ -392,21 +391,21 @@ class Beginning:
             if frozen.differ(model.runtime, saved.weights.trainable, exactly=False):
                 raise ObstacleError(Reason.BYPASSES_DDP)
 
-    def _check_threads(self, saved: request.Request, is_second_attempt: bool) -> None:
-        """Raises if another thread would find other ranks' entries in a container."""
+    def _check_state(self, saved: request.Request, is_second_attempt: bool) -> None:
+        """Raises if the model reaches something that turns could not lend or undo."""
         model = self._model
         meets_other_groups = model.communicates and model.has_several_groups
         is_in_smaller_group = saved.runtime is not model.runtime
-        if not (saved.hints.shares_containers or meets_other_groups or is_in_smaller_group):
+        if not (saved.hints.may_have_obstacle or meets_other_groups or is_in_smaller_group):
             return
-        path = saved.state.large.conflict()
+        reason = saved.state.obstacle()
         if is_second_attempt:  # A group without a failed call has gone on.
-            has_conflict = saved.runtime.group.on_any_rank(path is not None)
+            is_found = saved.runtime.group.on_any_rank(reason is not None)
         else:
-            has_conflict = model.meetings.on_any_rank(Meeting.CALL, 0, path is not None)
-        if has_conflict:
-            name = shown(path) if path else "a container on another rank"
-            raise ObstacleError(Reason.UNSUPPORTED, f"both the model and another thread use {name}")
+            is_found = model.meetings.on_any_rank(Meeting.CALL, 0, reason is not None)
+        if is_found:
+            reason = reason or "on another rank, it reaches a queue or a variable of a thread"
+            raise ObstacleError(Reason.UNSUPPORTED, reason)
 
 
 def ranks_of_calls(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 
 from seqsync.torch._internals import compat
-from seqsync.torch._split.backward.local_gradients import warn_of_mixed_reading
 from seqsync.torch._split.model.hold_times import HoldTimes
 from seqsync.torch._split.model.wrapped import WrappedModel
 
@@ -15,7 +14,6 @@ class Replays:
 
     def __init__(self, model: WrappedModel) -> None:
         self._model = model
-        self._reads_early = False  # the script has read gradients between a call and `backward()`
         self._has_waited = False  # the script has needed the other ranks, in this step
         self._had_waited = False  # in the previous one
         self._has_reported_replay = False
@@ -34,7 +32,7 @@ class Replays:
             self.report(f"the code after the call at {self._model.line} outlasts a forward pass")
             return True
         # In a relay, a rank computes gradients inside its call, and forward passes after it.
-        if self._reads_early or any(map(compat.counts_flops, compat.active_modes().of_operators)):
+        if any(map(compat.counts_flops, compat.active_modes().of_operators)):
             return True
         return self._has_waited or self._had_waited
 
@@ -42,11 +40,6 @@ class Replays:
         """Notes that the script has needed the other ranks before its backward pass ended."""
         self._has_waited = True
         self.report(f"{cause} comes between its call and the end of backward()")
-
-    def note_early_read(self, line: str) -> None:
-        """Has all later calls replayed, since `line` has seen the gradients of an earlier turn."""
-        self._reads_early = True
-        warn_of_mixed_reading(line)
 
     def end_step(self) -> None:
         """Forgets the waits of the step before this one, so that a relay is tried again."""

@@ -26,7 +26,8 @@ from seqsync.torch._models.sending.snapshot import Edits
 from seqsync.torch._sharded.call import agreed, source_line
 from seqsync.torch._sharded.logits.formula import Formula
 from seqsync.torch._sharded.logits.sizes import VOCABULARY
-from seqsync.torch._sharded.tensor import Sharded, current, full_tensor, is_split
+from seqsync.torch._sharded.tensor import Sharded, current, full_tensor, is_split, local_template
+from seqsync.torch._sharded.unseen_writes import is_saved_result
 from seqsync.torch._split.outputs import logits
 from seqsync.torch._split.outputs.aliases import find_shared, places_of
 from seqsync.torch._split.outputs.backward_writes import TurnTensors
@@ -48,6 +49,7 @@ class Unpacked(NamedTuple):
     value: Any
     edits: Edits
     counterparts: list[Tensor]  # that the script has of the `watched` tensors
+    saved: list[Tensor]  # the results that the graph of the plain run may have saved
 
 
 class Results:
@@ -98,6 +100,7 @@ class Results:
             self._are_inner = find_inner(sources)
             self._leaves = find_leaves(sources)
             self.stores_used_leaf = _stores_used_leaf(value, packed.tensors, self._leaves)
+            self._are_saved = list(map(_may_be_saved, sources, self._are_inner))
             tensors = [x if operands else logits.computed(x) for x, _, operands in parts]
             places = places_of(tensors)
             self._shared = find_shared(tensors, given, places)
@@ -182,7 +185,8 @@ class Results:
         inner = itertools.compress(enumerate(restored), self._are_inner)
         self.inner = InnerOutputs({i: x for i, x in inner if x.requires_grad}, self._with_tap)
         value, edits, _ = self._packed.unpack(restored)
-        return Unpacked(value, self._other_edits | edits, [*restored, *self._unsent()])
+        saved = list(itertools.compress(restored, self._are_saved))
+        return Unpacked(value, self._other_edits | edits, [*restored, *self._unsent()], saved)
 
     def _unsent(self) -> list[Tensor]:
         """Returns the plain tensors that the owner gets straight from its first pass."""
@@ -225,6 +229,12 @@ def _parts_of_logits(x: Tensor) -> tuple[Formula, Sequence[Tensor]]:
 def _source_of(x: Tensor) -> Tensor:
     """Returns the sharded tensor behind a small output that the split call has gathered."""
     return x.origin.source if type(x) is Sharded and x.origin else x
+
+
+def _may_be_saved(x: Tensor, is_inner: bool) -> bool:
+    """Returns whether the backward pass of one process may read the result `x`."""
+    values = local_template(x) if type(x) is Sharded and x.compute is None else x
+    return (is_inner and x.ndim > 0) or is_saved_result(values)
 
 
 def _main_outputs(value: object, inner: Iterable[Tensor]) -> set[int]:

@@ -20,7 +20,7 @@ import torch
 
 from seqsync import _patches, _waits
 from seqsync.torch._internals import compat
-from seqsync.torch._models.turn import collectives
+from seqsync.torch._models.call import collectives
 from seqsync.torch._split.reporting.training import training
 
 _CHILDREN_MAX = 128

@@ -2,8 +2,8 @@
 
     model.should_stop = True        # a watcher's assignment is noted, and made again after the pass
 
-Python reports no assignment to a variable, or to an attribute of an ordinary object. If the model
-can reach it, such a write during a pass counts as one of the pass.
+Python reports no assignment to a variable, or to an attribute of an ordinary object. So
+thread_uses.py looks for those in advance.
 """
 
 from __future__ import annotations

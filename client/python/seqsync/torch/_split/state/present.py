@@ -23,29 +23,32 @@ turn_state.py makes these changes on all ranks.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import functools
+import sys
 import types
 import weakref
 import zlib
-from collections import defaultdict
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
+from seqsync.errors import UnsupportedError
 from seqsync.torch._core.containers import SCALARS
 from seqsync.torch._internals import compat
 from seqsync.torch._models.call.outputs import LARGE_BYTES
 from seqsync.torch._models.sending import contents, own_device
 from seqsync.torch._models.sending.contents import Edit, Items, Key
 from seqsync.torch._models.sending.packing import Packed, SentLate, is_dense, pack
-from seqsync.torch._models.sending.snapshot import Edits, View
+from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._sharded.tensor import Uncomputed
 from seqsync.torch._split.outputs import lazy
-from seqsync.torch._split.state.reach import HOOK_TABLES, SENT_BYTES, mutables_in, shown
+from seqsync.torch._split.state.reach import HOOK_TABLES, SENT_BYTES, Reach, mutables_in, shown
 from seqsync.torch._split.state.saved import COPIED_ELEMENTS, SavedState
 
 Joined = tuple[dict[str, torch.Size], Tensor]  # the shapes of some tensors, and all their elements
@@ -106,6 +109,9 @@ class Present:
         self._assigned: dict[str, Any] = {}  # the objects inside the latest changes
         self.latest: Changes | None = None
         self.has_later_passes = False  # of any call in turns
+        self.is_read_later = False  # The backward pass runs code of the model.
+        self._lost: str | None = None  # the path of a changed container that is no longer followed
+        self._unsent: list[object] = []  # the values in the latest changes that cannot be sent
 
     def note_return(self, further: dict[str, Any]) -> None:
         """Begins to follow the saved state, and the `further` objects of the call."""
@@ -122,18 +128,46 @@ class Present:
         self._further = containers
         self._further_paths = {id(x): path for path, x in containers.items()}
 
-    def let_go_of_graphs(self) -> None:
+    def followed_ids(self) -> Iterable[int]:
+        return map(id, self._further.values())
+
+    def let_go_of_graphs(self, followers: Counter[int]) -> None:
         """Stops following the further containers that may hold a result of this call.
 
         Such a result holds the call, and Python cannot free that cycle. The end of the backward
-        pass breaks it, but the script may never run one.
+        pass breaks it, but the script may never run one. If that pass may read a container, this
+        waits until only calls refer to it. `followers` counts those by the container's id.
         """
-        self._follow({path: x for path, x in self._further.items() if not _has_results(x)})
+        only_in_table: dict[str, object] = {"": {}}
+        unused = sys.getrefcount(only_in_table[""]) - 1
+        for path in list(self._further):  # Each container precedes those inside it.
+            key = id(self._further[path])
+            is_dropped = sys.getrefcount(self._further[path]) - unused <= followers[key]
+            if (self.is_read_later and not is_dropped) or not _has_results(self._further[path]):
+                continue
+            if self.is_read_later and self._has_changed(path):
+                self._lost = path
+            followers[key] -= 1
+            del self._further[path], self._further_paths[key]
         self._at_return = {path: _mapped(_weakly, x) for path, x in self._at_return.items()}
+
+    def _has_changed(self, path: str) -> bool:
+        now = contents.read(self._further[path])
+        return contents.is_change(contents.edit_between(self._contents_at_return(path, now), now))
+
+    def check_complete(self, call_line: str) -> None:
+        """Raises if the backward pass would miss a change."""
+        if self._lost:
+            raise UnsupportedError(
+                f"the backward pass of the call at {call_line} may read {shown(self._lost)}, which "
+                "holds a tensor with a graph, and which the script has changed and then dropped "
+                "before another call; keep that container in a variable until backward()"
+            )
 
     def end_pass(self, is_last: bool) -> None:
         """Lets go of the latest changes, and after the last backward pass of all containers."""
         self._assigned = {}
+        self._unsent = []
         self.latest = None
         for present in list(_awaiting):
             present.has_later_passes = True
@@ -147,6 +181,7 @@ class Present:
 
     def find_changes(self) -> Changes:
         changed = self._changed()
+        self._unsent = []
         edits: dict[str, Any] = {}
         for path in sorted(changed.keys() | self._at_return.keys()):
             if self.target(path) is not None:
@@ -156,6 +191,18 @@ class Present:
         self._assigned = objects_in(edits, "assigned", self._state)
         self.latest = Changes(self._packed(edits), *self._values(), _unsent(edits))
         return self.latest
+
+    def keeping_unsent_objects(self) -> contextlib.AbstractContextManager[object]:
+        """Surrounds a pass for another rank, which runs this rank's new closures and hooks.
+
+        The call has not saved their variables, so this undoes the changes to those.
+        """
+        if not self._unsent:
+            return contextlib.nullcontext()
+        reach = Reach(nn.Module(), self._unsent)
+        objects = (reach.objects | reach.large).items()
+        new = {path: x for path, x in objects if id(x) not in self._state.paths and _is_small(x)}
+        return StateSnapshot(new).installed({})
 
     # Containers
 
@@ -183,6 +230,7 @@ class Present:
             return None
         if path.endswith(HOOK_TABLES):
             is_removal = self._has_common_hooks and now.keys() < old.keys()
+            self._unsent += [hook for key, hook in now.items() if key not in old]
             return Hooks([key in now for key in old]) if is_removal else Own.VALUE
         if isinstance(edit, dict):
             return self._assignments_to_send(path, edit)
@@ -190,7 +238,10 @@ class Present:
             edit = Items(False, now)
         if self._can_send(edit.items):
             return edit._replace(dropped=(None,) * len(edit.dropped))
-        return None if (path, None) in self._state.own_work else Own.VALUE
+        if (path, None) in self._state.own_work:
+            return None
+        self._unsent += edit.items
+        return Own.VALUE
 
     def _assignments_to_send(self, path: str, edit: dict[Any, Any]) -> Edit | Own:
         if not self._can_send([*edit, *edit.get(Key.ORDER, ())]):
@@ -203,6 +254,7 @@ class Present:
                 sent[key] = x
             elif (path, key) not in self._state.own_work:  # the turn has made its own
                 sent[key] = Own.VALUE
+                self._unsent.append(x)
         return own_device.hidden_in(sent, self._device)
 
     def _path_of(self, x: object) -> str | None:
@@ -250,9 +302,11 @@ class Present:
 
 def before_call() -> None:
     """Tells the earlier calls that another one takes turns before their backward pass."""
-    for present in list(_awaiting):
+    awaiting = list(_awaiting)
+    followers = Counter(key for present in awaiting for key in present.followed_ids())
+    for present in awaiting:
         present.has_later_passes = True
-        present.let_go_of_graphs()
+        present.let_go_of_graphs(followers)
 
 
 def objects_in(edits: dict[str, Any], prefix: str, state: SavedState) -> dict[str, Any]:
@@ -265,6 +319,15 @@ def objects_in(edits: dict[str, Any], prefix: str, state: SavedState) -> dict[st
                 for inner_path, x in mutables_in(f"{prefix} {path}.{key}", value):
                     found.setdefault(id(x), (inner_path, x))
     return {path: x for path, x in found.values() if id(x) not in state.paths}
+
+
+def _is_small(x: object) -> bool:
+    """Returns False for an object that is too large to copy, or that cannot be written."""
+    if isinstance(x, Tensor):
+        return is_dense(x) and x.numel() <= COPIED_ELEMENTS and 0 not in x.stride()
+    if isinstance(x, np.ndarray):
+        return x.flags.writeable and x.size <= COPIED_ELEMENTS
+    return not isinstance(x, tuple | frozenset)
 
 
 def _stamp(x: Tensor | np.ndarray) -> int:

@@ -10,8 +10,9 @@ container; see Note [Large containers] in large/__init__.py.
 
 Note [Missed state]
 Python cannot tell in advance what a call will read, so this search is an estimate. It follows the
-names in the bytecode, skips libraries and objects with threads, and limits the number of objects.
-It only decides what a turn gets from its owner. Its mistakes have these effects:
+names in the bytecode, and skips libraries and objects with threads. A call takes no turn if the
+search meets its limit, a queue, or a value that another thread changes or would see changed.
+Otherwise it only decides what a turn gets from its owner. Its mistakes have these effects:
 
 - An object that the call does not use is saved and lent in vain.
 - A missed value that differs between the ranks gives them different operators or operands.
@@ -26,9 +27,9 @@ from __future__ import annotations
 
 import argparse
 import concurrent.futures
-import dis
 import functools
 import io
+import multiprocessing.queues
 import queue
 import sys
 import threading
@@ -48,8 +49,9 @@ from seqsync.torch._models.sending import contents, objects
 from seqsync.torch._models.sending.contents import Names
 from seqsync.torch._models.sending.packing import SentLate
 from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable, is_scalar
-from seqsync.torch._split.state import other_threads
+from seqsync.torch._split.state import script_code
 from seqsync.torch._split.state.large import sizes
+from seqsync.torch._split.state.thread_uses import ThreadUses, id_of_table
 from seqsync.torch._transport.parts import is_wrapper
 
 Place = tuple[str, Any]  # the path of a table, and a key
@@ -67,7 +69,6 @@ LASTING = "_seqsync", "_output_capturing_hooks_installed"
 # These attributes mark the weights that ZeRO or FSDP1 manages.
 _MARKS_OF_SHARDING = "ds_id", "param_idx_in_group", "_hp_mapping", "_fsdp_flattened"
 _STATE_OF_ZERO = "ds_", "grad_accum"  # the beginnings of the attributes that its passes change
-_LIBRARIES = _packages.UNWATCHED_GLOBALS | sys.stdlib_module_names
 _OF_PYTORCH = frozenset(vars(nn.Module())) - {"training"}
 HOOK_TABLES = tuple(
     name
@@ -77,7 +78,11 @@ HOOK_TABLES = tuple(
 _OF_WEIGHT = " attributes"  # follows the path of a weight, in that of its attributes
 _DATA = Tensor, np.ndarray, *CONTAINERS
 _NAMESPACES = argparse.Namespace, types.SimpleNamespace, threading.local
-_QUEUES = queue.Queue, queue.SimpleQueue
+_QUEUES = (
+    *(queue.Queue, queue.SimpleQueue),
+    *(multiprocessing.queues.Queue, multiprocessing.queues.SimpleQueue),
+)
+_QUEUE_METHODS = "put", "put_nowait", "get_nowait", "qsize"
 _MACHINES = concurrent.futures.Executor, threading.Thread, torch.Stream, torch.cuda.Stream
 
 
@@ -103,9 +108,9 @@ class Reach:
         self.scalars: dict[str, dict[Any, Any]] = {}  # by the path of their table, and their key
         self.data: dict[Place, Any] = {}  # the other values that can be sent, likewise
         self.unsent: dict[str, Tensor] = {}  # the tensors that are too large to send, by path
-        self.outlet: str | None = None  # describes a file or a queue, whose writes would last
-        self.has_queue = False  # whose items are not saved, since any thread may change them
-        self.unvisited: str | None = None  # the path at which the search has met its limit
+        self.outlet: str | None = None  # describes a file or a logger, whose writes would last
+        self.obstacle: str | None = None  # says what no turn can lend or undo
+        self.read_by_threads: list[Place] = []  # which must not get another rank's value
         self.modules: list[nn.Module] = []
         self.hook_counts: dict[str, int] = {}  # by the path of their table
         self.without_hooks: dict[str, Any] = {}  # the other tables, by path
@@ -119,11 +124,14 @@ class Reach:
         self._names: set[str] = set()  # that the code found so far reads as attributes
         self._variables: set[str] = set()  # likewise, as global variables
         self._names_in_calls: set[str] = set()  # the same, without those of constructors
+        self._names_of_script: set[str] = set()  # of those, the ones outside installed packages
+        self._assigned: set[str] = set()  # the variables and attributes that those calls assign
+        self._deep_queue: str | None = None  # the path of one that may be the trainer's
         self._pending: deque[tuple[str, Any, int]] = deque()
         self._objects_left = _OBJECTS_MAX
         self._as_large = as_large
         self._paths_of_large: dict[int, str] = {}  # by id
-        self._of_threads = uses_of_threads()
+        self._of_threads = ThreadUses()
         self._large_attributes: dict[str, Place] = {}  # by path
         self._owners: dict[str, type] = {}  # of the tables of attributes, by path
         self._found_again: set[str] = set()  # the paths of large containers with further names
@@ -134,6 +142,17 @@ class Reach:
         while self._unentered_weights:
             self._add_attributes_of_weights()
             self._search()
+        self._find_unread_containers()
+        self._find_values_of_threads()
+        if self._deep_queue and not self._names_in_calls.isdisjoint(_QUEUE_METHODS):
+            self._add_queue(self._deep_queue)
+
+    @property
+    def may_have_obstacle(self) -> bool:
+        return bool(self.obstacle or self.shared or self.read_by_threads)
+
+    def _find_unread_containers(self) -> None:
+        reads_tables = "vars" in self._variables or "__dict__" in self._names_in_calls
         for path, (table, name) in self._large_attributes.items():
             if name in self._names_in_calls:
                 continue
@@ -142,8 +161,50 @@ class Reach:
                 del self.shared[path], self.large[path], self.places[path]
             elif sizes.is_large(self.large[path]):
                 self.unnamed.add(path)
-                if path not in self._found_again:
+                if path not in self._found_again and not reads_tables:
                     self.attributes[path] = self._owners[table], name
+
+    def _find_values_of_threads(self) -> None:
+        """Sorts the values that another thread names: by whether a pass could disturb that."""
+        threads = self._of_threads
+        for path, x in self.shared.items():
+            if id(x) in threads.changed:
+                self.obstacle = self.obstacle or used_by_thread(path)
+        for path in self.scalars if threads.named else ():
+            table = id_of_table(self.objects[path])
+            for key in sorted(threads.named.get(table, ())):
+                if key in threads.assigned.get(table, ()):
+                    self._add_assigned_by_thread(path, key)
+                elif key in self.scalars[path] or (path, key) in self.data:
+                    self._add_read_by_thread(path, key)
+
+    def _add_assigned_by_thread(self, path: str, key: str) -> None:
+        table = self.objects[path]
+        if not isinstance(table, Names | types.CellType):  # other_threads.py serves a module
+            return
+        if isinstance(table, types.CellType) or key in self._names_in_calls | self._variables:
+            self.obstacle = self.obstacle or used_by_thread(f"{path}.{key}")
+            return
+        self.left_alone.add((path, key))
+        self.scalars[path].pop(key, None)
+        self.data.pop((path, key), None)
+        if table.names is None:
+            hidden = [name for other, name in self.left_alone if other == path]
+            self.objects[path] = contents.AllNamesBut(table.owner, hidden)
+        else:
+            table.names = [name for name in table.names if name != key]
+
+    def _add_read_by_thread(self, path: str, key: str) -> None:
+        is_cell = isinstance(self.objects[path], types.CellType)
+        name = path.rpartition(".")[2] if is_cell else key
+        if name in self._assigned or path.endswith(" buffers"):  # which change in place
+            self.obstacle = self.obstacle or used_by_thread(path if is_cell else f"{path}.{key}")
+        else:
+            self.read_by_threads.append((path, key))
+
+    def _add_queue(self, path: str) -> None:
+        text = f"it can reach the queue {shown(path)}, whose items no turn can put back"
+        self.obstacle = self.obstacle or text
 
     def _search(self) -> None:
         while self._pending:
@@ -157,7 +218,7 @@ class Reach:
         if not issubclass(type(x), CONTAINERS):
             return False
         name = place[1] if place and type(place[1]) is str else ""
-        is_shared = isinstance(x, sizes.MUTABLE) and not self._of_threads.isdisjoint([name, id(x)])
+        is_shared = isinstance(x, sizes.MUTABLE) and self._of_threads.uses_container(x, name)
         if id(x) not in self._paths_of_large:
             if is_shared or path in self._as_large:
                 is_large = id(x) not in self._seen and sizes.can_be_copied(x)
@@ -221,8 +282,7 @@ class Reach:
     def _add_weight(self, path: str, p: Tensor) -> None:
         if not hasattr(p, "ds_id"):  # of ZeRO-3
             self.weights[path] = p
-        if _may_have_attributes(p):
-            self._unentered_weights[f"{path}{_OF_WEIGHT}"] = p
+        self._unentered_weights[f"{path}{_OF_WEIGHT}"] = p
 
     def _add_attributes_of_weights(self) -> None:
         """Adds the scalars among them, and the other values that the code found so far names.
@@ -234,7 +294,9 @@ class Reach:
         names = {name for name in self._names_in_calls if not name.startswith(_STATE_OF_ZERO)}
         for path, p in weights.items():
             table: Any = vars(p)
-            if not table.keys().isdisjoint(_MARKS_OF_SHARDING):
+            if _has_data_in_attributes(p):
+                table = contents.NamesAmong(p, names & self._names_of_script)
+            elif not table.keys().isdisjoint(_MARKS_OF_SHARDING):
                 table = contents.NamesAmong(p, names)
             values = contents.read(table).items()
             lent = {k: x for k, x in values if k in names or type(x) in SCALARS}
@@ -325,7 +387,8 @@ class Reach:
         if issubclass(kind, Tensor) or self._add_if_large(path, x):
             return
         if depth > _DEPTH_MAX or not self._objects_left:
-            self.unvisited = self.unvisited or path
+            text = f"it refers to too many objects to save, such as {shown(path)[:200]}"
+            self.obstacle = self.obstacle or text
             return
         self._objects_left -= 1
         self._enter(path, x, depth)
@@ -335,8 +398,9 @@ class Reach:
         self._seen.add(id(x))
         if depth <= _OUTLET_DEPTH_MAX:
             self.outlet = self.outlet or _describe_outlet(path, x)
-            self.has_queue |= issubclass(kind, _QUEUES)
-        if objects.is_function(x):
+        if issubclass(kind, _QUEUES):
+            self._note_queue(path, depth)
+        elif objects.is_function(x):
             self._add_function(path, x)
         elif issubclass(kind, contents.GENERATORS):
             self.objects[path] = x
@@ -349,6 +413,12 @@ class Reach:
             self._pending.append((path, x.__self__, depth))
         elif kind is threading.local or (objects.is_plain(kind) and has_dict(x)):
             self._add_object(path, x, depth)
+
+    def _note_queue(self, path: str, depth: int) -> None:
+        if depth <= _OUTLET_DEPTH_MAX:
+            self._add_queue(path)
+        else:
+            self._deep_queue = path
 
     def _add_container(self, path: str, x: Any, depth: int) -> None:
         if isinstance(x, dict):
@@ -396,7 +466,7 @@ class Reach:
         home = str(function.__globals__.get("__name__"))
         if home.startswith(("torch.distributed", "deepspeed.")):
             return
-        variables, attributes = _names_in(function.__code__)
+        variables, attributes, assigned, _ = script_code.names_in(function.__code__)
         cells = list(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
         if not self._is_of_script(home):  # a decorator leads to the script's function
             values = (x for _, cell in cells for x in contents.read(cell).values())
@@ -406,6 +476,9 @@ class Reach:
         self._variables |= variables
         if function.__name__ != "__init__":
             self._names_in_calls |= attributes
+            self._assigned |= assigned
+            if script_code.is_of_script(home):
+                self._names_of_script |= attributes
         if variables and vars(sys.modules.get(home, sys)) is function.__globals__:
             self._restricted(home, sys.modules[home]).update(variables)
         self._push(path, enumerate(function.__defaults__ or ()), 0)
@@ -415,7 +488,7 @@ class Reach:
                 self._add_table(f"{path}.{name}", cell, contents.read(cell), 0)
 
     def _is_of_script(self, module_name: str) -> bool:
-        return _is_of_script(module_name, self._packages)
+        return script_code.is_of_script(module_name, self._packages)
 
     def _restricted(self, path: str, owner: object) -> set[str]:
         """Adds a table with only those attributes of `owner` that the code names."""
@@ -448,53 +521,8 @@ class Reach:
         self._add_table(path, table, methods, 0)
 
 
-def _is_of_script(module_name: str, packages_of_model: Collection[str] = ()) -> bool:
-    """Returns whether the variables of a Python module are searched.
-
-    Those of an installed package are only if it defines a module of the model. See Note [Missed
-    state].
-    """
-    package = _packages.package_of(module_name)
-    if package in _LIBRARIES and package != "__main__":
-        return False
-    file = str(getattr(sys.modules.get(module_name), "__file__", ""))
-    return package in packages_of_model or not _packages.is_installed(file)
-
-
-def is_function_of_script(x: object) -> bool:
-    while isinstance(x, functools.partial | types.MethodType):
-        x = x.func if isinstance(x, functools.partial) else x.__func__
-    return isinstance(x, types.FunctionType) and _is_of_script(str(x.__globals__.get("__name__")))
-
-
-def uses_of_threads() -> set[str | int]:
-    """Returns the names of attributes and the ids of objects that the script's threads use."""
-    pending = []
-    for thread in other_threads.of_script():
-        other_threads.watch_assignments()
-        pending += other_threads.work_of(thread)
-    ids: set[int] = set()
-    names: set[str] = set()
-    while pending:
-        x = pending.pop()
-        if id(x) in ids:
-            continue
-        if type(x) is types.MethodType:
-            pending += [x.__func__, *_named_by(x.__func__, vars(type(x.__self__)))]
-            continue
-        ids.add(id(x))
-        if type(x) is functools.partial:
-            pending += [x.func, *x.args, *x.keywords.values()]
-        elif is_function_of_script(x):
-            names.update(_names_in(x.__code__)[1])
-            pending += _named_by(x, x.__globals__)
-            pending += [y for cell in x.__closure__ or () for y in contents.read(cell).values()]
-    return {*names, *ids} if names else set()  # a thread of a library has only its own objects
-
-
-def _named_by(function: object, table: Any) -> list[Any]:
-    names = _names_in(function.__code__) if type(function) is types.FunctionType else ()
-    return [table.get(name) for each in names for name in each]
+def used_by_thread(path: str) -> str:
+    return f"both the model and another thread use {shown(path)}"
 
 
 def shown(path: str) -> str:
@@ -517,10 +545,10 @@ def _shape_of(x: Any) -> object:
     return keys, len(x) - len(named)
 
 
-def _may_have_attributes(p: Tensor) -> bool:
-    """Returns False if those of `p` hold its data, as in a quantized weight."""
+def _has_data_in_attributes(p: Tensor) -> bool:
+    """Returns True for a quantized weight, whose library keeps its scales there."""
     is_plain = type(p) is nn.Parameter or hasattr(p, "device_mesh")
-    return is_plain or (p.requires_grad and not is_wrapper(p))
+    return not is_plain and (is_wrapper(p) or not p.requires_grad)
 
 
 def _attributes_of(module: nn.Module) -> dict[str, Any] | Names:
@@ -562,7 +590,7 @@ def _describe_outlet(path: str, x: Any) -> str | None:
         return None  # a call that prints takes turns too
     kind = type(x)
     is_file = issubclass(kind, io.IOBase) and not x.closed and x.writable()
-    if is_file or issubclass(kind, _QUEUES) or "tensorboard" in str(kind.__module__):
+    if is_file or "tensorboard" in str(kind.__module__):
         return f"{kind.__name__} ({path.lstrip('.')})"
     return None
 
@@ -582,25 +610,3 @@ def _method_of(x: Any) -> Any:
     if isinstance(x, property):
         return x.fget
     return x if isinstance(x, types.FunctionType) else None
-
-
-@functools.lru_cache(maxsize=8192)
-def _names_in(code: types.CodeType) -> tuple[frozenset[str], frozenset[str]]:
-    """Returns the global variables and the attributes that `code` names.
-
-    The bytecode does not show a name in a string, as in `getattr(settings, name)`. Note [Missed
-    state] says what catches that.
-    """
-    variables = set()
-    attributes = set()
-    for instruction in dis.get_instructions(code):
-        if instruction.opname.endswith("_GLOBAL"):
-            variables.add(instruction.argval)
-        elif instruction.opname.endswith(("_ATTR", "_METHOD")):
-            attributes.add(instruction.argval)
-    for inner in code.co_consts:
-        if isinstance(inner, types.CodeType):
-            inner_variables, inner_attributes = _names_in(inner)
-            variables |= inner_variables
-            attributes |= inner_attributes
-    return frozenset(variables), frozenset(attributes)

@@ -41,10 +41,11 @@ from seqsync.torch._split.state.reach import (
     LASTING,
     Place,
     Reach,
-    is_function_of_script,
     mutables_in,
     shown,
+    used_by_thread,
 )
+from seqsync.torch._split.state.script_code import is_function_of_script
 from seqsync.torch._split.waiting.obstacles import CannotUndoError
 from seqsync.torch._transport.group import Group
 
@@ -84,6 +85,7 @@ class SavedState:
         self.objects: dict[str, Any] = {}  # that are saved at the call, by path
         self.own_work: set[Place] = set()  # where passes have left objects of this process
         self._constants: dict[str, Tensor] = {}
+        self._differing: set[Any] = set()  # the places at which the ranks have other values
         weights = _addresses_of_weights(reach)
         for path, x in reach.objects.items():
             is_container = not contents.is_opaque(x)
@@ -178,6 +180,7 @@ class SavedState:
         digests.update({path: _digest(state) for path, state in generators.items()})
         places = snapshot.differing(group, digests).union(with_graph)
         self.large.exchange(group, places)
+        self._differing = places
 
         values = {path: scalars[path] for path in scalars if path in places}
         for place in places:
@@ -190,6 +193,18 @@ class SavedState:
         return Lent(
             values, keys, reach.names if values else set(), generators, with_graph, group.rank
         )
+
+    def obstacle(self) -> str | None:
+        """Says why turns would change what the script or its threads see. It follows `to_lend`."""
+        reach = self._reach
+        lent = (
+            f"{path}.{key}"
+            for path, key in reach.read_by_threads
+            if (path, key) in self._differing
+            or (path in self._differing and key in reach.scalars[path])
+        )
+        path = self.large.conflict() or next(lent, None)
+        return reach.obstacle or (path and used_by_thread(path))
 
     def _descriptions(self, data: dict[tuple[str, Any], Any]) -> dict[tuple[str, Any], str]:
         """Returns a text for each mutable value, by which the ranks compare it.

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import pickle
 import sys
 import weakref
+import zlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -24,6 +26,29 @@ from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._sharded.tensor import Sharded, to_local
 from seqsync.torch._split.state.present import Changes, Hooks, Own, objects_in
 from seqsync.torch._split.state.saved import SavedState
+
+
+class ArrayCopies:
+    """Finds what a pass changes in its copies of the owner's NumPy arrays and generators."""
+
+    def __init__(self, objects: dict[str, Any]) -> None:
+        opaque = ((path, x) for path, x in objects.items() if contents.is_opaque(x))
+        self._before = {path: (x, _digest(x)) for path, x in opaque if not isinstance(x, Tensor)}
+
+    def edits(self) -> Edits:
+        rows = self._before.items()
+        return {path: {"values": contents.read(x)} for path, (x, old) in rows if _digest(x) != old}
+
+    @staticmethod
+    def values_in(edit: Any) -> Any:
+        return edit["values"]
+
+
+def _digest(x: Any) -> int:
+    if isinstance(x, np.ndarray):
+        return zlib.crc32(x.tobytes())
+    state = contents.read(x)
+    return zlib.crc32(pickle.dumps(state.numpy() if isinstance(state, Tensor) else state))
 
 
 class TurnState:
@@ -83,11 +108,17 @@ class TurnState:
         for path, x in assigned.items():
             if not contents.is_opaque(x) and id(x) not in known:
                 further.add(path, x, contents.read(x))
+        arrays = ArrayCopies(dict(self._arrays) | assigned)
         with self._state.installed(view, with_opaque) as (_, found):
             with further.installed(further_view) as swap:
                 yield found
-            further_edits = further.edits(further_view, swap.end)
+            further_edits = further.edits(further_view, swap.end) | arrays.edits()
         found.update({path: x for path, x in further_edits.items() if contents.is_change(x)})
+
+    def contents_at_end(self, path: str) -> dict[Any, Any]:
+        """Returns what the forward pass has left in the table at `path`, if it has changed that."""
+        found = self._end.get(path, self._containers.saved.get(path))
+        return found if isinstance(found, dict) else {}
 
     def _unpacked(self, changes: Changes) -> dict[str, Any]:
         """Returns the edits, with this turn's object for each path in them."""

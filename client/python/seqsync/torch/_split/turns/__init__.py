@@ -14,5 +14,6 @@ Read the first six files first:
     writes.py           keeps the model's prints, logs and files from being written in each turn
     threads.py          runs the later turns on a thread of their own
     flop_counter.py     lets one rank alone count its FLOPs
+    gaps.py             gives the copy of an argument the strides of the script's tensor
     heap.py             on CPUs, frees the memory that the heap of a thread keeps
 """

@@ -36,11 +36,11 @@ from seqsync.torch._split.prediction import head, room
 from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.state.borrowed import LateWrite
 from seqsync.torch._split.state.present import Changes, objects_in
-from seqsync.torch._split.state.turn_state import TurnState
-from seqsync.torch._split.turns import derivatives
+from seqsync.torch._split.state.turn_state import ArrayCopies, TurnState
+from seqsync.torch._split.turns import derivatives, gaps
 from seqsync.torch._split.turns.messages import Derivative, OwnerState
 from seqsync.torch._split.turns.request import Learning, containers_in, objects_of
-from seqsync.torch._split.turns.turn import Graph, Turn, has_backward_hooks
+from seqsync.torch._split.turns.turn import Graph, Turn
 
 
 class ForwardResult(NamedTuple):
@@ -90,14 +90,16 @@ class ForwardPass:
         with _counting_writes():
             message = turn.receive_call()
         leaves = message.differentiable()
-        arguments = _with_own_nodes(message.arguments)
         state = _with_own_nodes(message.state)
+        owner_state: OwnerState = state.unpack()
+        with _counting_writes():
+            arguments = gaps.restored(_with_own_nodes(message.arguments), owner_state.gaps)
         wanted = [_with_own_nodes(x.wanted) for x in message.derivatives]
         inputs = {k: own_device.restored(x, device) for k, x in arguments.unpack().items()}
-        owner_state: OwnerState = state.unpack()
         view, further = request.state.view_of(owner_state.values, turn.is_own, device)
         further |= objects_of(inputs)
         received = StateSnapshot(containers_in(further))
+        arrays = ArrayCopies(further)
         counts = list(map(compat.write_count, arguments.tensors))
         borrowed = turn.borrow(state.tensors)
 
@@ -110,7 +112,7 @@ class ForwardPass:
 
         # The results are the model's value, and all that it has changed.
         late_writes = borrowed.changes()
-        edits |= received.edits({}, received.changes())
+        edits |= received.edits({}, received.changes()) | arrays.edits()
         further |= objects_in(edits, "new", request.state)
         turn_state = TurnState(request.state, end, further, device)
         replace_cache = turn.replace_cache if _drops_cache(request.module, inputs) else None
@@ -118,6 +120,7 @@ class ForwardPass:
         written = [i for i, x in enumerate(arguments.tensors) if compat.write_count(x) != counts[i]]
         results = Results(turn.group, value, edits, given, written, replace_cache, turn.owner)
         self._check_results(results, value)
+        gaps.check_views(results.tensors, arguments.tensors, owner_state.gaps)
         del value
 
         # For `torch.autograd.grad`, the gradients take the place of those results.
@@ -237,12 +240,13 @@ class ForwardPass:
             with derivatives.noting_writes(request.state, has_graph and turn.is_own) as written:
                 streams.set_states(request.stream_device, derivative.streams)
                 yield kept
-        edits = derivatives.without_graphs(edits)
-        has_hooks = self._log.has_tensor_hooks or any(map(has_backward_hooks, request.modules))
+        edits = derivatives.without_graphs(edits, state, self._model.line)
+        # A whole pass does not see what its hooks do, and an offered one may run alone.
+        has_unseen_hooks = not turn.is_split and turn.state.offer and turn.has_gradient_hooks()
         if not has_graph:
             kept.update(edits)
-        elif edits or written or has_hooks:
-            derivatives.warn_of_second_graph(self._model.line)
+        elif edits or written or self._log.has_changed_gradients or has_unseen_hooks:
+            raise derivatives.second_graph_error(self._model.line)
 
     def _differentiate(
         self, results: Results, leaves: list[Tensor], derivative: Derivative
@@ -281,8 +285,10 @@ class ForwardPass:
             if call and log.weights and not call.graphs:  # A compiled graph logs nothing.
                 request.weights.unused |= request.state.weights.keep_only(log.weights)
 
+        turn.plain_operands = log.plain
         model.has_large_attributes |= results.has_large_attributes
-        model.has_backward_code |= log.has_tensor_hooks or log.has_functions
+        model.has_tensor_hooks |= log.has_tensor_hooks
+        model.has_functions |= log.has_functions
         turn.unchecked_operands = Operands(log, request.stream_device, model.arithmetic)
         # Nor does a whole pass log its hooks, so it may have some.
         may_have_hooks = log.has_tensor_hooks or (request.has_gradients and not turn.is_split)

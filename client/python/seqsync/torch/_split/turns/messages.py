@@ -12,6 +12,7 @@ from seqsync.torch._models.sending.packing import Packed
 from seqsync.torch._split.backward.gradients import Grads
 from seqsync.torch._split.state.present import Changes
 from seqsync.torch._split.state.saved import Lent
+from seqsync.torch._split.turns.gaps import Gaps
 
 Convert = Callable[[Packed], Packed]
 
@@ -19,6 +20,7 @@ Convert = Callable[[Packed], Packed]
 class OwnerState(NamedTuple):
     streams: list[Any]  # its random states
     values: Lent
+    gaps: Gaps  # of its arguments
 
 
 class Derivative(NamedTuple):
@@ -62,4 +64,3 @@ class BackwardMessage(NamedTuple):
     dtype: torch.dtype  # the default one
     retained: list[int]  # the positions of the outputs that retain their gradient
     changes: Changes | None  # None on a rank that is still inside its call
-    number: int  # of this backward pass through the model

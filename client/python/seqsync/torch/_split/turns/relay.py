@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import math
 import threading
 import weakref
 from collections.abc import Iterator
@@ -367,6 +366,8 @@ class CallInTurns:
                 further = request.argument_objects | present.objects_in(edits, "new", request.state)
                 used = self._own_turn.further_paths
                 request.present.note_return({k: x for k, x in further.items() if k in used})
+                request.watch_writes(unpacked.saved, self._own_turn.plain_operands)
+                request.present.is_read_later = self._own_turn.repeats_model_code()
             request.forget_script()
             self.model.changing[request.module] = request.state.changing()
         return unpacked.value, any(x.requires_grad for x in tensors)
@@ -498,13 +499,15 @@ class CallInTurns:
         if self.state.phase is Phase.RELEASED and self._early.expected is None:
             return
         self._between = self._early.before_backward()
-        if self._early.line_of_read:
-            self.model.replays.note_early_read(self._early.line_of_read)
-        elif self._early.has_lost_some(self._between):
+        line = self._early.line_of_use
+        # If each owner sums its own gradients, an earlier turn has left this rank's alone.
+        if self._early.has_lost_some(self._between) and not (line and self.sums_on_owner):
+            place = f", as at {line}," if line else ""
             with self._resumed():
                 raise UnsupportedError(
                     f"some ranks clear or use the gradients between the call at {self.model.line} "
-                    "and backward(), and others do not; do that on all ranks, or before the call"
+                    f"and backward(){place} and others do not; do that on all ranks, before the "
+                    "call, or after backward()"
                 )
         self._early.expected = None
         fsdp1_call = self._request.options.fsdp1_call
@@ -545,11 +548,11 @@ class CallInTurns:
         if self._is_of_wrapper and (scale := self.model.reducer.scale()) != 1:
             grads = [None if grad is None else grad * scale for grad in grads]
         only = None if wish.weights is None else list(wish.weights)
-        self.model.backward_passes += 1
         unsent = self._request.present.find_changes().unsent
         if unsent and self._own_turn.repeats_model_code():
             self._release(f"a change of {unsent} that cannot be sent to the other ranks")
         with self._resumed():
+            self._request.present.check_complete(self._line)
             if self.is_optional:
                 self._on_worker(self._serve_if_all_come, grads, only)
             else:
@@ -655,20 +658,9 @@ class CallInTurns:
         del outcome  # Its tensors may keep shards alive.
         turn.free_shards()
         heap.trim(self._request.device)
-        if self._unstarted and (not self.model.has_repeated or self._must_check_queue(turn)):
+        if self._unstarted and not self.model.has_repeated:
             self._repeat_once(turn)
         turn.changes = None
-
-    def _must_check_queue(self, turn: Turn) -> bool:
-        """Returns whether to repeat a turn of a model with a queue, in its calls 1, 4, 9 and so on.
-
-        A bank of features may affect the results only once it is full.
-        """
-        has_groups = self.model.has_several_groups or self.is_in_smaller_group
-        if has_groups and self.model.communicates:  # another group may have no queue
-            return False
-        is_square = math.isqrt(self._number) ** 2 == self._number
-        return self._request.hints.has_queue and is_square and turn is self._turns[0]
 
     def _repeat_once(self, turn: Turn, runs_backward: bool = True) -> None:
         """Repeats one forward pass, as a check.

@@ -18,13 +18,14 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.nn.utils.weight_norm import WeightNorm
 
 from seqsync import _packages
-from seqsync.errors import UnsupportedError, warn
+from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.sending import contents, own_device, snapshot
 from seqsync.torch._models.sending.packing import Packed, StandIn, broadcast, is_dense, pack
+from seqsync.torch._sharded.unseen_writes import UnseenWrites
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
 from seqsync.torch._split.backward.gradients import with_flags
 from seqsync.torch._split.backward.reducers import FsdpOptions
@@ -36,9 +37,10 @@ from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.state import present
 from seqsync.torch._split.state.frozen import FrozenWeights
 from seqsync.torch._split.state.large.lending import LargeCache
-from seqsync.torch._split.state.reach import Reach, is_parent, mutables_in, shown
+from seqsync.torch._split.state.reach import Reach, is_parent, mutables_in
 from seqsync.torch._split.state.saved import SavedState
 from seqsync.torch._split.state.weight_access import OwnWrites
+from seqsync.torch._split.turns import gaps
 from seqsync.torch._split.turns.messages import (
     Derivative,
     ForwardMessage,
@@ -125,8 +127,7 @@ class CallOptions(NamedTuple):
 class SearchHints(NamedTuple):
     """Says what any rank has found in the model. Each takes a costlier way to the same results."""
 
-    has_queue: bool
-    shares_containers: bool
+    may_have_obstacle: bool  # see `SavedState.obstacle`
     may_read_alone: bool
     may_observe_logits: bool
     may_have_own_weights: bool
@@ -211,6 +212,7 @@ class Request:
         self.has_run = False  # this rank's own forward pass has begun once
         self.may_fill_arguments = False  # with a hook, in this rank's own backward pass
         self.inner_outputs = InnerOutputs()  # once the script has them
+        self.unseen_writes = UnseenWrites()  # likewise
         self.device = runtime.device  # once, since on CPUs that takes a walk of the model
         self.stream_device = streams.device_of(self.device)
         self.surroundings = Surroundings(self.stream_device)
@@ -237,7 +239,8 @@ class Request:
         )
         lent = self.state.to_lend(runtime.group, self.stream_device)
         self._streams = streams.get_states(self.stream_device)
-        state = pack(OwnerState(self._streams, lent), "an attribute", to_send=True)
+        owner_state = OwnerState(self._streams, lent, gaps.of(arguments.tensors))
+        state = pack(owner_state, "an attribute", to_send=True)
         self._message = ForwardMessage(arguments, state)
         self._are_copies = False
         # These four are the script's own objects.
@@ -253,12 +256,6 @@ class Request:
         """Finds the state of the call, with the same large containers on all ranks. Collective."""
         group = self.runtime.group
         reach = Reach(self.module, others)
-        if reach.unvisited:
-            warn(
-                f"seqsync saves the model's objects for each turn, but has found too many and "
-                f"stops at {shown(reach.unvisited)[:200]}; keep those outside the model",
-                key="too many objects",
-            )
         # A use that these two miss raises an error.
         uses = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
         own_writes = self.options.own_writes
@@ -267,7 +264,7 @@ class Request:
         # Any refusal must follow this exchange: only then can all ranks begin the call again.
         digest = zlib.crc32(repr(reach.shapes).encode())
         hooks = zlib.crc32(repr(reach.hook_counts).encode())
-        own_flags = reach.has_queue, bool(reach.shared), *uses, has_written
+        own_flags = reach.may_have_obstacle, *uses, has_written
         by_rank = group.numbers(digest, hooks, *own_flags)
         shapes, all_hooks, *flags = zip(*by_rank, strict=True)
         hints = SearchHints._make([*map(any, flags), len(set(all_hooks)) > 1])
@@ -277,7 +274,7 @@ class Request:
         names = group.objects({f"{x.__module__}:{x.__qualname__}" for x in reach.classes})
         classes = list(map(_class_named, sorted(set.union(*names) - set.intersection(*names))))
         others = [*others, *classes]
-        outlet = reach.outlet  # the later searches do not enter the containers that differ
+        first = reach  # the later searches do not enter the containers that differ
         # The innermost come first, so that a dict of histories still sends only their tails.
         paths = snapshot.differing(group, reach.shapes)
         paths -= {x for x in paths if is_parent(x, paths)}
@@ -285,7 +282,8 @@ class Request:
             reach = Reach(self.module, others, paths)
         if outer := snapshot.differing(group, reach.shapes) - paths - reach.large.keys():
             reach = Reach(self.module, others, paths | outer)
-        reach.outlet = outlet
+        reach.outlet = first.outlet
+        reach.obstacle = first.obstacle
         return reach, hints
 
     def _may_repeat_whole(self, offer: OfferTerms) -> bool:
@@ -323,6 +321,7 @@ class Request:
             changes = _copied(_same_kind, changes)
         request = copy.copy(self)
         request.inner_outputs = InnerOutputs()
+        request.unseen_writes = UnseenWrites()
         request._streams = derivative.streams
         derivatives = *self._message.derivatives, SentDerivative(wanted, changes)
         request._message = self._message._replace(derivatives=derivatives)
@@ -357,12 +356,21 @@ class Request:
             self._are_copies = True
             self._message = _copies(self._message, _offloaded_copy)
 
+    def watch_writes(self, results: list[Tensor], operands: set[int]) -> None:
+        """Watches what the graph of the plain run may have saved, as the call returns.
+
+        `operands` has the ids of the plain tensors that the call has computed with.
+        """
+        unsaved = self.state.unsaved.values()
+        large = [x for x in unsaved if isinstance(x, Tensor) and id(x) in operands]
+        self.unseen_writes = UnseenWrites([*self.argument_tensors, *results, *large])
+
     def forget_script(self) -> None:
         """Lets go of the script's arguments, once the call has returned."""
         self.state_tensors = []
         self.argument_tensors = []
-        kept = containers_in(self.argument_objects) if self.may_fill_arguments else {}
-        self.argument_objects = kept
+        objects = self.argument_objects.items() if self.may_fill_arguments else ()
+        self.argument_objects = {path: x for path, x in objects if not isinstance(x, Tensor)}
 
 
 def _class_named(name: str) -> object:

@@ -41,7 +41,7 @@ from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers
 from seqsync.torch._split.state.present import Changes
-from seqsync.torch._split.state.turn_state import TurnState
+from seqsync.torch._split.state.turn_state import ArrayCopies, TurnState
 from seqsync.torch._split.turns import writes
 from seqsync.torch._split.turns.messages import BackwardMessage, ForwardMessage
 from seqsync.torch._split.turns.request import Request
@@ -93,6 +93,7 @@ class Turn:
         self.graph: Graph | None = None
         self.graph_version = model.failures.graph_version
         self.further_paths: set[str] = set()  # of the `TurnState`, which the graph may read
+        self.plain_operands: set[int] = set()  # see `OperandLog.plain`
         self.peak: PeakCheck | None = None
         self.unchecked_operands: Operands | None = None
         # The first forward pass leaves these.
@@ -155,7 +156,9 @@ class Turn:
         request = self.request
         for path, edit in sorted(edits.items()):
             target = request.argument_objects.get(path, request.present.target(path))
-            if target is not None:
+            if contents.is_opaque(target):
+                contents.write(target, ArrayCopies.values_in(edit))
+            elif target is not None:
                 contents.apply(target, edit)
 
     def settle(self) -> None:
@@ -201,6 +204,8 @@ class Turn:
             is_repeated = request.has_run or request.options.only_measures
             if not self.is_own or (is_forward and is_repeated):
                 stack.enter_context(writes.muted())
+            if not self.is_own or is_discarded:
+                stack.enter_context(request.present.keeping_unsent_objects())
             if is_forward and self.state.rewind:
                 stack.enter_context(writes.stopping_at_files(not request.is_unknown))
             request.has_run |= self.is_own
@@ -278,7 +283,10 @@ class Turn:
 
     def has_hooks(self) -> bool:
         """Returns whether the backward pass runs hooks or autograd functions of the model."""
-        return self.model.has_backward_code or any(map(has_backward_hooks, self.request.modules))
+        return self.model.has_functions or self.has_gradient_hooks()
+
+    def has_gradient_hooks(self) -> bool:
+        return self.model.has_tensor_hooks or any(map(_has_backward_hooks, self.request.modules))
 
     def repeats_model_code(self) -> bool:
         """Returns whether the backward pass may run checkpoints, hooks or autograd functions."""
@@ -297,6 +305,6 @@ def _unasked_cache(number: int, cache: object) -> UnaskedCache:
     return UnaskedCache(None)
 
 
-def has_backward_hooks(module: nn.Module) -> bool:
+def _has_backward_hooks(module: nn.Module) -> bool:
     tables = compat.hook_tables(module)
     return bool(tables["backward"] or tables["backward_pre"])

@@ -20,7 +20,7 @@ from seqsync._packages import with_script_line
 from seqsync._patching import calling_first
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
-from seqsync.torch._models.turn import collectives
+from seqsync.torch._models.call import collectives
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
 from seqsync.torch._split import phases

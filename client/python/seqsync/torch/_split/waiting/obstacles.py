@@ -91,7 +91,7 @@ def is_redirected(module: nn.Module) -> bool:
     Lightning, TRL and several other trainers each have their own copy of the class that does this,
     so only its name can identify it. Neither mistake changes a result. A call that is wrongly
     taken for a step runs as the script's code. A step that is missed runs in turns like any
-    `forward`: holding.py then catches its collectives and logs, and operand_check.py its hidden state.
+    `forward`: holding.py then catches its collectives and logs, and operand_check.py its state.
     """
     return "_ForwardRedirection" in str(getattr(vars(module).get("forward"), "__qualname__", ""))
 
