@@ -2,31 +2,29 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from typing import Any
 
 from torch import Tensor, nn
 
-from seqsync.torch._core import streams
 from seqsync.torch._internals import compat
-from seqsync.torch._sharded.call import SplitCall, refuse, running, source_line
+from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.kernels import noise
 from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
 from seqsync.torch._sharded.logits import combined
 from seqsync.torch._sharded.operators import (
     Decision,
-    Kwargs,
     Op,
     Rule,
     each_tensor,
     is_builtin,
     replace_tensors,
-    tensors_in,
 )
 from seqsync.torch._sharded.reporting.flops import why_whole
 from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.semantics.shape_errors import show_whole_shapes
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, is_split, is_tracked
-from seqsync.torch._transport.memory import checksums
 
 # These operators may take a weight matrix, but do not multiply by it.
 _WITHOUT_FLOPS = (
@@ -100,7 +98,8 @@ def run_whole(op: Op, operands: list[Tensor]) -> tuple[Any, list[Tensor]]:
     if is_builtin(op.func):
         result = op.func(*args, **kwargs)
     else:
-        result = with_dense_gradients(_run_kernel(op, args, kwargs, whole_operands))
+        run = functools.partial(op.func, *args, **kwargs)
+        result = with_dense_gradients(noise.run_alike(op.name, run, whole_operands))
 
     for x, whole, version in zip(operands, whole_operands, versions, strict=True):
         # A custom operator may write to an operand without saying so.
@@ -115,25 +114,6 @@ def run_whole(op: Op, operands: list[Tensor]) -> tuple[Any, list[Tensor]]:
         if _returns_wrapper(op, x)
     }
     return replace_tensors(result, wrappers), whole_operands
-
-
-def _run_kernel(op: Op, args: Any, kwargs: Kwargs, operands: list[Tensor]) -> Any:
-    """Runs an operator from outside PyTorch, whose own kernels may draw noise on the GPU."""
-    call = op.call
-    if not call.unlike_gpus or running.call is None or running.script_hook:
-        return op.func(*args, **kwargs)
-    device = streams.device_of(call.runtime.device)
-    before = streams.torch_digests(device)[-1]
-    result = op.func(*args, **kwargs)
-    if streams.torch_digests(device)[-1] != before:
-        tensors = [x for x in tensors_in([result], list(operands)) if type(x) is not Sharded]
-        if call.group.compare(noise=compat.unrecorded(checksums)(tensors)):
-            refuse(
-                f"{op.name} at {source_line()} draws other noise on each of "
-                f"{call.unlike_gpus.names}",
-                "give each group of ranks GPUs of one model",
-            )
-    return result
 
 
 def _write_back(x: Sharded, written: Tensor) -> None:

@@ -29,7 +29,7 @@ from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.interop import block, checkpoints
 from seqsync.torch._sharded.interop.entry import entered
-from seqsync.torch._sharded.kernels import table
+from seqsync.torch._sharded.kernels import noise, table
 from seqsync.torch._sharded.kernels.gradients import with_dense_gradients
 from seqsync.torch._sharded.kernels.row_losses import UncomputedLogits
 from seqsync.torch._sharded.lone_reads import reads
@@ -177,8 +177,12 @@ def _apply_to_plain(
     """Runs a function that has no sharded operand. Layers inside it do not begin a split."""
     raw_apply = compat.raw_apply(cls)
     package, _, _ = str(cls.__module__).partition(".")
-    with entered(None):
-        result = raw_apply(*args, **kwargs)
+
+    def run() -> object:
+        with entered(None):
+            return raw_apply(*args, **kwargs)
+
+    result = noise.run_alike(cls.__name__, run, args)
     if package != "torch":
         with_dense_gradients(result)
         for y in tensors_in([result], []):

@@ -17,6 +17,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import is_bypassed, running, source_line
 from seqsync.torch._sharded.interop import functions
+from seqsync.torch._sharded.kernels import noise
 from seqsync.torch._sharded.operators import each_tensor, tensors_in
 from seqsync.torch._sharded.tensor import Sharded, Uncomputed, full_tensor, is_split
 
@@ -44,7 +45,7 @@ def _run_eagerly(
         args, kwargs = compat.tree_map_only(Uncomputed, lambda x: x.computed(), (args, kwargs))
     sharded = [x for x in operands if type(x) is Sharded]
     if not sharded:
-        return function(*args, **kwargs)
+        return noise.run_alike(name, lambda: function(*args, **kwargs), (args, kwargs))
 
     if running.call and any(map(is_split, sharded)):
         place = f"{name} at {source_line()}"

@@ -8,6 +8,7 @@ that may depend on the values. So each kernel needs an entry, and any other call
     split.py      chooses the axis to split, and moves the operands
     run.py        calls the kernel, and wraps its results
     gradients.py  gives its backward pass dense gradients
+    noise.py      the noise of an unknown kernel on GPUs of different models
 
 python_functions.py intercepts the kernels that are neither operators nor autograd functions.
 row_losses.py runs a loss on a few rows of deferred logits at a time.
