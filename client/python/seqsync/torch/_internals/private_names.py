@@ -134,7 +134,6 @@ ESSENTIAL = Feature(
         "torch._dynamo.eval_frame": "cached_backends skip_code",
         "torch._dynamo.utils": "counters",
         "torch._ops": "HigherOrderOperator OpOverload OpOverloadPacket",
-        "torch._C._functions.TanhBackward0": "_saved_result",
         "torch._subclasses": "FakeTensor",
         "torch.Tensor": """
             _backward_hooks _base _make_wrapper_subclass _post_accumulate_grad_hooks _version""",
@@ -373,6 +372,7 @@ COMPILE = Feature(
 # module or class that has them. Nothing raises if one is renamed, so only the tests notice that.
 MATCHED = {
     "torch._C._autograd": "_top_saved_tensors_default_hooks",
+    "torch._C._functions.TanhBackward0": "_saved_result",
     "torch._compile": "__dynamo_disable",
     "torch._dynamo.decorators": "_dynamo_dynamic_indices",
     "torch._dynamo.eval_frame": """
