@@ -25,8 +25,8 @@ from seqsync.errors import Error, UnsupportedError, warn
 from seqsync.torch._core import streams
 from seqsync.torch._core.averaging import experts, owners
 from seqsync.torch._internals import compat, fsdp1
+from seqsync.torch._models.call import collectives
 from seqsync.torch._models.layers import auxiliary_loss
-from seqsync.torch._models.turn import collectives
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping, wrap
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
