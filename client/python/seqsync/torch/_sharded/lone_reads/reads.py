@@ -79,7 +79,7 @@ class Reads(Handshakes):
     def share(self, x: Sharded) -> None:
         """Names `x`, so that any rank can ask for it. All ranks share the same tensors in order."""
         root = views.root_of(x)
-        if not (is_split(root) or x.origin):
+        if not is_split(root) and x.origin is None:
             return
         _of_model[self.name] = self
         self.require()

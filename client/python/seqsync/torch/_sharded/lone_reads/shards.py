@@ -23,7 +23,6 @@ from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.placement import REPLICATED
 from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import (
-    Origin,
     Sharded,
     SplitTensor,
     ViewFamily,
@@ -141,7 +140,7 @@ class Shard:
         values = functools.cache(self._take_values)
         for x in views.members_of(family) if family else ():
             if is_split(x) and not x.is_stale:
-                x.origin = Origin(views.detached(x))  # for `local_part`
+                x.origin = views.detached(x)  # for `local_part`
             adopt(x, local_template(x).detach())
             x.compute = functools.partial(_view_of, values, x.steps)
             views.unlink(x)

@@ -25,7 +25,6 @@ from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Function, Kwargs, replace_tensors
 from seqsync.torch._sharded.tensor import (
-    Origin,
     Sharded,
     ViewFamily,
     adopt,
@@ -98,7 +97,7 @@ def as_before(x: Tensor) -> Tensor:
     if type(x) is not Sharded or x.origin is None or x.whole_since not in (rewinding.period or ()):
         return x
     if id(x) not in rewinding.copies:
-        source = x.origin.source
+        source = x.origin
         copy = from_local(x.call, source.local, source.axes, source.placement)
         copy.strides = x.strides
         copy.shared_id = x.shared_id
@@ -295,7 +294,7 @@ def _remember_shard(x: Sharded) -> None:
     source.misses_gradient = x.misses_gradient
     source.logits_trace = x.logits_trace
     source.template = x.template
-    x.origin = Origin(source)
+    x.origin = source
     x.whole_since = now()
 
 

@@ -228,7 +228,7 @@ def _parts_of_logits(x: Tensor) -> tuple[Formula, Sequence[Tensor]]:
 
 def _source_of(x: Tensor) -> Tensor:
     """Returns the sharded tensor behind a small output that the split call has gathered."""
-    return x.origin.source if type(x) is Sharded and x.origin else x
+    return x.origin if type(x) is Sharded and x.origin is not None else x
 
 
 def _may_be_saved(x: Tensor, is_inner: bool) -> bool:

@@ -30,7 +30,6 @@ from seqsync.torch._sharded.call import SplitCall, agreed, running
 from seqsync.torch._sharded.lone_reads import reads
 from seqsync.torch._sharded.placement import Basis, Placement, Split
 from seqsync.torch._sharded.tensor import (
-    Origin,
     Sharded,
     SplitTensor,
     current,
@@ -150,8 +149,8 @@ def update(
 
 def shards_of(x: Tensor) -> SplitTensor | None:
     """Returns the sharded tensor behind a result of `update`, unless that has been gathered."""
-    if type(x) is Sharded and x.compute and x.origin and is_split(x.origin.source):
-        return x.origin.source
+    if type(x) is Sharded and x.compute and x.origin is not None and is_split(x.origin):
+        return x.origin
     return None
 
 
@@ -202,5 +201,5 @@ def _deferred(cache: DynamicCache, x: Sharded) -> Sharded:
         return whole
 
     deferred = defer(x.call, x.local.new_empty(0), x.shape, gather_for_model)
-    deferred.origin = Origin(x)
+    deferred.origin = x
     return deferred
