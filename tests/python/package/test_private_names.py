@@ -42,6 +42,7 @@ NEWEST = versions.NEWEST_TESTED["torch"]
 NOT_OF_PYTORCH = {
     *"_local_mapping _memory_efficient_attention _memory_efficient_attention_forward".split(),
     "_gradient_checkpointing_func",
+    *("_model_registry", "_tracking_service"),  # of MLflow
     "_seqsync_fsdp1",
     *(part for name in SOURCES for part in name.split(".")),
 }
