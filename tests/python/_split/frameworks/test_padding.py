@@ -205,6 +205,27 @@ def test_a_trainer_skips_padding_only_if_nothing_can_read_it(launch, tmp_path, m
     assert launch(readers_in_a_step, tmp_path, mode) == [["stock", "LoRA"]] * 2
 
 
+def flattened_batches(folder):
+    def train():
+        torch.manual_seed(0)
+        rows = [{"input_ids": torch.randint(3, 90, (length,)).tolist()} for length in MIXED[:8]]
+        arguments = transformers.TrainingArguments(folder, **SGD | FOUR_SAMPLES)
+        collator = transformers.DataCollatorWithFlattening()
+        trainer = transformers.Trainer(tiny(), arguments, collator, rows, rows)
+        trainer.train()
+        return weights(trainer.model), trainer.evaluate()["eval_loss"]
+
+    expected = train()
+    set_variable(2)
+    torch.testing.assert_close(train(), expected, rtol=1e-4, atol=1e-5)
+
+
+@needs("transformers", "5.0", "a Trainer that turns the KV cache off")
+@pytest.mark.prerelease
+def test_a_trainer_may_pack_its_documents(launch, tmp_path):
+    launch(flattened_batches, tmp_path)
+
+
 def texts(dataset):
     return dataset(text=MIXED)
 

@@ -11,6 +11,7 @@ import functools
 import inspect
 import re
 
+import torch
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
@@ -48,13 +49,25 @@ def _has_cache_in_plain_run(model: nn.Module, decoder: nn.Module) -> bool:
     source = _source_of_forward(type(decoder))
     if source and not _BUILDS_CACHE.search(source):
         return False
-    if decoder.training and (decoder.is_gradient_checkpointing or _NOT_IN_TRAINING.search(source)):
+    if decoder.training and (_is_checkpointed(decoder) or _NOT_IN_TRAINING.search(source)):
         return False
     # Trainer turns the cache off in the outer configuration, which some models pass on.
     if model.config is decoder.config or getattr(model.config, "use_cache", None) is not False:
         return True
     outer = (x for x in tree.modules(model) if vars(x).get("config") is model.config)
     return not any(_PASSES_OWN_DEFAULT.search(_source_of_forward(type(x))) for x in outer)
+
+
+def _is_checkpointed(decoder: nn.Module) -> bool:
+    """That turns the cache off. The decorators of recent versions do so only with gradients."""
+    if not getattr(decoder, "gradient_checkpointing", False):
+        return False
+    forward = type(decoder).forward
+    while not torch.is_grad_enabled() and hasattr(forward, "__wrapped__"):
+        if "is_grad_enabled" in forward.__code__.co_names:
+            return False
+        forward = forward.__wrapped__
+    return True
 
 
 @functools.lru_cache(64)
