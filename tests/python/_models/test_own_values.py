@@ -69,13 +69,17 @@ def with_own_noise(net, x):
     return x * torch.rand(WIDTH, generator=noise)
 
 
+def with_a_factor_of_rank_0(net, x):
+    return 2 * x if seqsync.torch.rank() == 0 else x
+
+
 IN_FORWARD = {
     "mul at": with_own_noise,
     "(addmm|linear|tanh) at": lambda net, x: OwnForward.apply(x),
 }
 IN_BACKWARD = {
     "mul at": lambda net, x: checkpoint(lambda x: (x * own_gain()).sin(), x, use_reentrant=False),
-    "a gradient's hook at": lambda net, x: with_hook(x),
+    "mul at .*own_values": lambda net, x: with_hook(x),
     "a gradient's hook": lambda net, x: x * with_hook(net.gain.exp()),
     "the backward method of OwnBackward": lambda net, x: OwnBackward.apply(x),
     "the backward method": lambda net, x: x * OwnBackward.apply(net.gain.exp()),
@@ -98,12 +102,35 @@ def refuse_own_values():
     for table in IN_FORWARD, IN_BACKWARD:
         for message, between in table.items():
             differ_in_step_11(between, table is IN_BACKWARD, message)
-    with torch.no_grad(), pytest.raises(seqsync.Error, match="make that value equal on all ranks"):
-        seqsync.torch.parallelize(Net(with_own_noise))(batch())
+    for between in with_own_noise, with_a_factor_of_rank_0:
+        for is_enabled in False, True:
+            model = seqsync.torch.parallelize(Net(between, logging_on_rank_0))
+            with torch.set_grad_enabled(is_enabled):
+                with pytest.raises(seqsync.Error, match="make that value equal on all ranks"):
+                    model(batch())
 
 
 def test_a_value_that_differs_is_refused_in_every_pass(ranks):
     ranks(refuse_own_values)
+
+
+def refuse_on_gpus():
+    """A training call is checked later, so that the host need not wait for the GPU."""
+
+    def with_noise(net, x):
+        return x * torch.full((WIDTH,), own_gain(), device="cuda")
+
+    set_gains(differ=True)
+    x = batch().cuda()
+    for then in lambda loss: loss.backward(), lambda loss: model(x):
+        model = seqsync.torch.parallelize(Net(with_noise).cuda())
+        loss = model(x).sum()
+        with pytest.raises(seqsync.Error, match="the ranks give different values to mul"):
+            then(loss)
+
+
+def test_on_gpus_the_error_comes_with_the_backward_pass_or_the_next_call(gpus):
+    gpus(refuse_on_gpus, synchronizes=False)
 
 
 def logging_on_rank_0(net, x):

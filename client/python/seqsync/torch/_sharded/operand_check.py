@@ -18,8 +18,8 @@ The outputs are compared in either case, by their distance, since a custom funct
 values that no log shows. The ranks of one pass gather the same shards, so their outputs are as near
 as operands. Those of a repeat have the noise of all layers.
 
-One rank may read a value only to log it, as with `if rank == 0: print(loss.item())`. So a
-difference counts only if it remains without the operators that lead to nothing but such reads.
+One rank may read a value only to log it, as with `if rank == 0: print(loss.item())`. So an
+operator on a line that the other log lacks does not count if it leads to nothing but such reads.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ import itertools
 import math
 import operator
 import zlib
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -84,7 +85,9 @@ class _Entry(NamedTuple):
     is_result: bool
     nodes: Sequence[LoggedNode]  # of a compiled function
     skipped_axes: list[tuple[int, ...]]  # of each tensor, which is large and expanded along them
-    only_reads: bool  # as for a log
+    key: int  # by which other entries name it as their user
+    users: list[int] | None  # see `LoggedOperator`
+    is_read: bool
 
     @property
     def checksums(self) -> list[int]:
@@ -113,8 +116,16 @@ class _Record(NamedTuple):
     trained_outputs: _Entry
     other_outputs: _Entry  # such as an accuracy
 
-    def without_reads(self) -> _Record:
-        return self._replace(operators=[x for x in self.operators if not x.only_reads])
+    def without_own_reads(self, other: _Record) -> list[_Entry]:
+        """Returns the operators without those that only read, on lines that `other` runs less."""
+        surplus = Counter(x.place for x in self.operators)
+        surplus -= Counter(x.place for x in other.operators)
+        reads: set[int] = set()
+        for x in reversed(self.operators) if surplus else ():
+            if x.place in surplus and x.users is not None and (x.users or x.is_read):
+                if reads.issuperset(x.users):
+                    reads.add(x.key)
+        return [x for x in self.operators if x.key not in reads]
 
 
 class Operands:
@@ -179,14 +190,14 @@ class Operands:
 
     def _place_of_fault(self, other: _Record, is_repeat: bool) -> str | None:
         """Names the first operator or output that differs from `other` by more than noise."""
-        place = self._faulty_operator(self._record, other)
-        if place:
-            place = self._faulty_operator(self._record.without_reads(), other.without_reads())
-        return place or self._faulty_output(other, is_repeat)
+        operators = self._record.without_own_reads(other), other.without_own_reads(self._record)
+        has_diverged = not self._are_same_operands(*operators)
+        place = self._faulty_operator(*operators)
+        return place or self._faulty_output(other, is_repeat, has_diverged)
 
-    def _faulty_operator(self, own: _Record, other: _Record) -> str | None:
+    def _faulty_operator(self, own: list[_Entry], other: list[_Entry]) -> str | None:
         has_noise = False  # in an operator on plain tensors, which the log does not show
-        for mine, theirs in itertools.zip_longest(own.operators, other.operators):
+        for mine, theirs in itertools.zip_longest(own, other):
             if mine is None or theirs is None:
                 return str((mine or theirs).place)
             if node := _faulty_node(mine.nodes, theirs.nodes):
@@ -204,9 +215,8 @@ class Operands:
             has_noise = True
         return None
 
-    def _faulty_output(self, other: _Record, is_repeat: bool) -> str | None:
+    def _faulty_output(self, other: _Record, is_repeat: bool, has_diverged: bool) -> str | None:
         arithmetic = self._arithmetic
-        has_diverged = not self._has_same_operands(other)
         limit = (_OUTPUT_LIMITS if is_repeat or has_diverged else _OPERAND_LIMITS)[self._precision]
         may_have_flipped = has_diverged or (is_repeat and arithmetic.trains_on_choices)
         widest = _LIMIT_AFTER_CHOICES if may_have_flipped else limit
@@ -223,11 +233,10 @@ class Operands:
             return None
         return mine.place
 
-    def _has_same_operands(self, other: _Record) -> bool:
+    def _are_same_operands(self, own: list[_Entry], other: list[_Entry]) -> bool:
         """Returns False if a noisy result has come back as an operand, or has chosen a branch."""
         limit = _OPERAND_LIMITS[self._precision]
-        records = self._record.without_reads(), other.without_reads()
-        mine, theirs = ([x for x in each.operators if not x.is_result] for each in records)
+        mine, theirs = ([x for x in each if not x.is_result] for each in (own, other))
         if len(mine) != len(theirs):
             return False
         pairs = list(map(_comparable, mine, theirs))
@@ -260,13 +269,11 @@ class Operands:
 
     @functools.cached_property
     def _record(self) -> _Record:
-        reads = _only_reads(self._log.entries)
-        entries = map(self._with_values, self._log.entries, reads)
-        *operators, trained_outputs, other_outputs = entries
+        *operators, trained_outputs, other_outputs = map(self._with_values, self._log.entries)
         earlier = self._forward._record.operators if self._forward else []
         return _Record(earlier + operators, trained_outputs, other_outputs)
 
-    def _with_values(self, logged: LoggedOperator, only_reads: bool) -> _Entry:
+    def _with_values(self, logged: LoggedOperator) -> _Entry:
         return _Entry(
             place=f"{logged.name} at {logged.file}:{logged.line}",
             text=repr((logged.name, [float if type(x) is float else x for x in logged.numbers])),
@@ -275,18 +282,10 @@ class Operands:
             is_result=logged.is_result,
             nodes=logged.graph.nodes,
             skipped_axes=[self._log.skipped_axes[i] for i in logged.tensors],
-            only_reads=only_reads,
+            key=id(logged.users),
+            users=None if logged.users is None else [id(x.users) for x in logged.users],
+            is_read=logged.is_read,
         )
-
-
-def _only_reads(entries: Sequence[LoggedOperator]) -> list[bool]:
-    """Returns for each entry whether all that follows from it ends in a read, such as `item()`."""
-    reads: set[int] = set()  # the ids of those entries' `users`
-    for x in reversed(entries):
-        if x.users is not None and (x.users or x.is_read):
-            if all(id(user.users) in reads for user in x.users):
-                reads.add(id(x.users))
-    return [id(x.users) in reads for x in entries]
 
 
 def _comparable(x: _Entry, y: _Entry) -> tuple[_Entry, _Entry]:

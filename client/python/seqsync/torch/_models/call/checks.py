@@ -40,7 +40,7 @@ class CallChecks:
         self._log = OperandLog()
         self._forward: Operands | None = None
         self._is_forward_due = False
-        self._session = call.runtime.jobs.current.session
+        self._has_begun_backward = False
         self._writes = UnseenWrites()
 
     @contextlib.contextmanager
@@ -63,26 +63,31 @@ class CallChecks:
             self._call.backward_log = OperandLog()
             self._writes = UnseenWrites([*inputs, *filter(is_saved_result, whole)])
             late_hooks.refuse(module, whole)
-        if not (trains and self._device.type == "cuda"):
-            self.check_forward()
+        # An elastic job may have other ranks by the next call.
+        if not trains or self._device.type != "cuda" or self._call.runtime.min_ranks:
+            self._check_forward()
 
-    def check_forward(self) -> None:
-        """Follows the backward pass, or precedes the next call if that comes first. Collective."""
-        is_due, self._is_forward_due = self._is_forward_due, False
-        # After a failure, the job may have other ranks, and the call gets no backward pass.
-        if is_due and self._forward and not self._session.closed:
-            self._check(self._forward)
+    def before_next_call(self) -> None:
+        """Checks a call that may never get a backward pass. Collective."""
+        if not self._has_begun_backward:  # That pass may have failed on only some ranks.
+            self._check_forward()
 
     def before_backward(self) -> None:
+        self._has_begun_backward = True
         self._writes.compare()
 
     def after_backward(self) -> None:
         """Checks both passes, before the optimizer can use their gradients. Collective."""
-        self.check_forward()
+        self._check_forward()
         if log := self._call.backward_log:
             self._call.backward_log = OperandLog()
             self._check(self._ended(log, []))
         self._writes.check(self._line)
+
+    def _check_forward(self) -> None:
+        is_due, self._is_forward_due = self._is_forward_due, False
+        if is_due and self._forward:
+            self._check(self._forward)
 
     def _ended(self, log: OperandLog, outputs: list[Tensor]) -> Operands:
         log.add_outputs(self._name, outputs, self._line)
