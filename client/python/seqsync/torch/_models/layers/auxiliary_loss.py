@@ -6,7 +6,7 @@ that of one process. A model that ignores it stays right.
 
 from __future__ import annotations
 
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from torch import Tensor, nn
 
@@ -27,7 +27,7 @@ def _refuse(*args: object, **kwargs: object) -> NoReturn:
 class Withheld:
     """Stands for `l_aux`, so that a use gives a clear error."""
 
-    __torch_function__ = classmethod(_refuse)
+    __torch_function__: Any = classmethod(_refuse)
     __add__ = __radd__ = __mul__ = __rmul__ = __truediv__ = __float__ = __format__ = _refuse
 
     def __getattr__(self, name: str) -> NoReturn:
@@ -36,7 +36,7 @@ class Withheld:
         raise AttributeError(name)
 
 
-def withhold(module: nn.Module, result: object) -> object:
+def withhold(module: nn.Module, result: object) -> Any:
     """Replaces each such loss in `module` and in its `result`."""
     losses = []
     for inner in module.modules():

@@ -320,7 +320,7 @@ def _check_own_gradients(
     _checked_gradients.add(module)
 
 
-def _note_collective(arguments: tuple[object, ...]) -> None:
+def _note_collective(arguments: tuple[Any, ...]) -> None:
     """Notes a collective that may move tokens: one with other ranks that is no plain reduction."""
     boxed = [i for i, x in enumerate(arguments) if isinstance(x, torch.ScriptObject)]
     is_reduction = boxed[:2] == [1, 2]  # its tensors, its group and its operator

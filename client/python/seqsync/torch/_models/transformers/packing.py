@@ -46,7 +46,8 @@ def check(model: nn.Module, decoder: nn.Module, positions: Tensor | None) -> Non
 
 
 def _has_cache_in_plain_run(model: nn.Module, decoder: nn.Module) -> bool:
-    source = _source_of_forward(type(decoder))
+    decoder_class: type = type(decoder)
+    source = _source_of_forward(decoder_class)
     if source and not _BUILDS_CACHE.search(source):
         return False
     if decoder.training and (_is_checkpointed(decoder) or _NOT_IN_TRAINING.search(source)):
@@ -54,8 +55,10 @@ def _has_cache_in_plain_run(model: nn.Module, decoder: nn.Module) -> bool:
     # Trainer turns the cache off in the outer configuration, which some models pass on.
     if model.config is decoder.config or getattr(model.config, "use_cache", None) is not False:
         return True
-    outer = (x for x in tree.modules(model) if vars(x).get("config") is model.config)
-    return not any(_PASSES_OWN_DEFAULT.search(_source_of_forward(type(x))) for x in outer)
+    outer: set[type] = {
+        type(x) for x in tree.modules(model) if vars(x).get("config") is model.config
+    }
+    return not any(_PASSES_OWN_DEFAULT.search(_source_of_forward(x)) for x in outer)
 
 
 def _is_checkpointed(decoder: nn.Module) -> bool:
@@ -71,7 +74,7 @@ def _is_checkpointed(decoder: nn.Module) -> bool:
 
 
 @functools.lru_cache(64)
-def _source_of_forward(cls: type[nn.Module]) -> str:
+def _source_of_forward(cls: type) -> str:
     """Returns it with its decorators, and with those of the methods that it overrides."""
     methods = (vars(base).get("forward") for base in cls.__mro__ if base is not nn.Module)
     try:
