@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 import torch
 from support.split import loops
-from support.split.jobs import Net, compare, count, error
+from support.split.jobs import Net, compare, count, counted, error, expecting
 from support.versions import needs
 
 
@@ -44,29 +44,23 @@ def test_zero(launch, with_deepspeed, wrapper, loop):
     launch(compare, 2, [(wrapper, loop)])
 
 
-def offloading_without_accumulation(job):
-    """DeepSpeed 0.16 keeps the gradients of earlier passes only if it has been told of several."""
+def offloading(job):
     engine = job.wrap(gradient_clipping=0)
-    optimizer = engine.optimizer
-    copy_gradients = optimizer.copy_grads_in_partition
-
-    def count_and_copy(*arguments):
-        count("copies")
-        count("replacing copies", optimizer.gradient_accumulation_steps == 1)
-        copy_gradients(*arguments)
-
-    optimizer.copy_grads_in_partition = count_and_copy
     job.train(engine, lambda x, _: error(engine(x), x))
+
+
+@expecting(whole=True, warning="upgrade DeepSpeed")
+def offloading_in_an_old_version(job):
+    with mock.patch("deepspeed.__version__", "0.18.9"):
+        offloading(job)
+    assert counted("own tokens") == counted("tokens")
 
 
 @pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.xdist_group("frameworks")
-def test_offloading_keeps_the_gradients_of_all_turns(launch, with_deepspeed):
-    cases = [("ZeRO-2 offload", offloading_without_accumulation)]
-    for _, [(split, plain, _)] in launch(compare, 2, cases):
-        assert split["copies"] > plain["copies"] == plain["replacing copies"]
-        assert split["replacing copies"] == 0
+def test_offloading_keeps_the_gradients_of_all_turns_or_runs_whole(launch, with_deepspeed):
+    launch(compare, 2, [("ZeRO-2 offload", x) for x in (offloading, offloading_in_an_old_version)])
 
 
 def reductions_of_zero_1(job):

@@ -137,9 +137,6 @@ class Reducer:
         """Returns whether the running call goes around a wrapper that must see it to average."""
         return False
 
-    def before_return(self) -> None:
-        """Notes the wrapper's state just before a call in turns returns to the script."""
-
     def end_without_gradients(self) -> None:
         """Follows the last of several turns, in a call of the whole model without gradients."""
 
@@ -441,9 +438,11 @@ class DeepSpeedReducer(Reducer):
         self._outside: set[Node] = set()  # weights whose gradient the script's pass has yet to give
         self._has_bucket = False  # ZeRO has such gradients, and has not reduced them
         self._ends_itself = False  # the script has called `loss.backward()` and not the engine
-        self._micro_step: int | None = None
         self._hooks = contextlib.ExitStack()
-        if engine.zero_optimization_stage() != 2:  # which clears only `.grad`
+        is_stage_2 = engine.zero_optimization_stage() == 2
+        offloads = is_stage_2 and getattr(engine.optimizer, "cpu_offload", False)
+        self._drops_passes = offloads and not compat.has_version("deepspeed", "0.20")
+        if not is_stage_2:  # which clears only `.grad`
             _release_before_clearing(engine.optimizer)
         else:
             zero_partition.install(engine.optimizer)
@@ -453,10 +452,13 @@ class DeepSpeedReducer(Reducer):
         engine: Any = self._engine()
         _check_ranks("DeepSpeed", engine.dp_world_size, world_size)
 
-    def before_return(self) -> None:
-        engine: Any = self._engine()
-        if not engine.zero_optimization_partition_weights():
-            self._micro_step = getattr(engine.optimizer, "micro_step_id", None)
+    def why_never(self) -> str | None:
+        if self._drops_passes and torch.is_grad_enabled():
+            return (
+                "before version 0.20, ZeRO-2 with an offloaded optimizer loses the gradients of "
+                "some turns; upgrade DeepSpeed"
+            )
+        return None
 
     def end_without_gradients(self) -> None:
         """Frees the weights that ZeRO-3 has prefetched for a backward pass, as its next call would.
@@ -471,8 +473,6 @@ class DeepSpeedReducer(Reducer):
 
     def begin(self, outside: dict[Node, Tensor]) -> None:
         engine: Any = self._engine()
-        if self._micro_step is not None:  # older versions have counted the script's pass as a turn
-            engine.optimizer.micro_step_id = self._micro_step
         self._hooks.close()
         self._outside = set(outside)
         self._has_bucket = False
@@ -495,9 +495,6 @@ class DeepSpeedReducer(Reducer):
     def backward(self, loss: Tensor, is_last: bool) -> None:
         engine: Any = self._engine()
         _patches.deepspeed_timers.replace([], of=engine.engine_timers)
-        # It stays, since the script's own pass reduces the last bucket.
-        if getattr(engine.optimizer, "gradient_accumulation_steps", None) == 1:
-            _patches.deepspeed_accumulation.replace(2, of=engine.optimizer)
         if self._has_bucket:  # a weight may be in one bucket only once
             self._has_bucket = False
             with _accumulating(engine):
@@ -509,7 +506,6 @@ class DeepSpeedReducer(Reducer):
             ending = _patches.deepspeed_reduction.replaced(self._ends_itself, of=engine)
         with ending:
             engine.backward(loss)
-        self.before_return()
 
 
 def _accumulating(engine: Any) -> TemporaryPatch:

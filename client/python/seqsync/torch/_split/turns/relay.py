@@ -215,7 +215,6 @@ class CallInTurns:
             self.state.move_to(Phase.RELEASED)
             return value
         self._early.before_return()
-        self.model.reducer.before_return()
         self.model.replays.holds.begin()
         self.state.move_to(Phase.HOLDING if self._is_relayed else Phase.RETURNED)
         if self._latest.large:
