@@ -78,7 +78,6 @@ class RunningTurn(NamedTuple):
     line: str  # of that call, since the pass may run on another thread
     is_split: bool  # or else it is the pass of the short calls, which run whole
     needs_padding: bool  # the script may read the outputs at padded positions
-    may_run_whole: bool  # so an error is better than a warning of other results
     needs_plain_masks: bool  # of dropout, since an unsplit pass may have to repeat this one
     may_observe_logits: bool  # the model may ask for their gradient after it has used them
     runtime: Runtime  # of the called model, for which alone the options hold

@@ -179,7 +179,6 @@ class Turn:
             line=model.line,
             is_split=self.is_split,
             needs_padding=request.options.needs_padding,
-            may_run_whole=request.is_unknown,
             needs_plain_masks=request.needs_plain_masks,
             may_observe_logits=request.hints.may_observe_logits,
             runtime=request.runtime,
