@@ -138,7 +138,7 @@ def _targets(name, own):
         yield exact_row("all-to-alls of a layer", own.in_a_block("all-to-all"), "calls", 6)
         yield exact_row("tokens of the fullest rank over the mean", own.fullest, "ratio", 1.01)
     if name == "padded":
-        target = Target(8, reached=3.67)
+        target = Target(8, reached=4)
         yield exact_row("waits of the host in a step", own.totals()["wait"], "waits", target)
     if name == "hunyuan":
         yield exact_row("waits of the host in each block", own.in_a_block("wait"), "waits", 0)

@@ -10,14 +10,17 @@ import warnings
 from collections import Counter
 from unittest import mock
 
+import mock_gpu
 import pytest
 import torch
 from support.gpus import join
 from support.split.jobs import WIDTH, Job
 from support.split.variable import set_variable
+from support.tiny_models import tiny
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
-import seqsync
+import seqsync.torch
 from seqsync import _session, _waits
 from seqsync.torch._internals import tree
 from seqsync.torch._split.backward import sum_queue
@@ -156,6 +159,31 @@ def check_on_gpus(folder):
 
 def test_fsdp_and_waits_on_gpus(gpus, tmp_path):
     gpus(check_on_gpus, tmp_path)
+
+
+def waits_with_and_without_checkpoints(folder):
+    """The layers get the plain tables of their positions, since two samples share them."""
+    join(folder)
+    set_variable(2)
+    ids = torch.ones(2, 512, dtype=torch.long, device="cuda")
+    for wrap in DistributedDataParallel, seqsync.torch.parallelize:
+        waits = []
+        for has_checkpoints in False, True:
+            net = tiny(use_cache=False).cuda().train()
+            if has_checkpoints:
+                net.gradient_checkpointing_enable()
+            model = wrap(net)
+            for _ in range(3):
+                loss = model(ids, labels=ids).loss
+                with mock_gpu.counting() as seen:
+                    loss.backward()
+            waits.append(seen["syncs"])
+        assert waits[1] <= waits[0], (wrap, waits)
+
+
+@pytest.mark.thorough
+def test_the_check_of_a_recomputation_does_not_wait_for_the_gpu(gpus, tmp_path):
+    gpus(waits_with_and_without_checkpoints, tmp_path)
 
 
 def test_a_walk_has_the_order_of_pytorch():

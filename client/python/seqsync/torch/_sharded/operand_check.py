@@ -36,10 +36,9 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch._sharded.operand_log import LoggedNode, LoggedOperator, OperandLog
+from seqsync.torch._sharded.operand_log import LoggedNode, LoggedOperator, OperandLog, Unchanged
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import Download, finish_checksums, stack_checksums
 
@@ -155,7 +154,7 @@ class Operands:
         on_gpu = [log.summaries[i] for i in self._on_gpu]
         with torch.autocast(device.type, enabled=False):
             self._download = Download(torch.cat(on_gpu).float()) if on_gpu else None  # type: ignore[arg-type]
-            sums = stack_checksums([x for x in log.summaries if not isinstance(x, Tensor)])
+            sums = stack_checksums([x for x in log.summaries if isinstance(x, list)])
         self._checksums = None if sums is None else Download(sums)
 
     def check(
@@ -263,9 +262,14 @@ class Operands:
             sizes = [len(summaries[i]) for i in self._on_gpu]
             for i, x in zip(self._on_gpu, self._download.wait().split(sizes), strict=True):
                 summaries[i] = x
-        started = [x for x in summaries if not isinstance(x, Tensor)]
+        started = [x for x in summaries if isinstance(x, list)]
         exact = iter(finish_checksums(started, self._checksums))
-        return [x.double().numpy() if isinstance(x, Tensor) else next(exact) for x in summaries]
+        for x in summaries:
+            if isinstance(x, Unchanged):
+                self._log.values.append(x.log.values[x.position])
+            else:
+                self._log.values.append(next(exact) if isinstance(x, list) else x.double().numpy())
+        return self._log.values
 
     @functools.cached_property
     def _record(self) -> _Record:

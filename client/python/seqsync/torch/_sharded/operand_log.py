@@ -18,7 +18,7 @@ import sys
 import threading
 import weakref
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
 
@@ -95,12 +95,24 @@ class LoggedOperator(NamedTuple):
     is_read: bool = False  # it usually only hands values to a log
 
 
-class OperandLog:
-    """The operators of one pass."""
+class Unchanged(NamedTuple):
+    """Stands for the summary of a tensor that the forward pass has logged, and nothing has written.
 
-    def __init__(self) -> None:
+    A checkpoint usually reads only such tensors, so its check need not wait for the GPU.
+    """
+
+    log: OperandLog
+    position: int
+
+
+class OperandLog:
+    """The operators of one pass. That of a backward pass gets the log of its `forward` pass."""
+
+    def __init__(self, forward: OperandLog | None = None) -> None:
+        self._forward = forward
         self.entries: list[LoggedOperator] = []
-        self.summaries: list[Tensor | StartedChecksum] = []  # the former for floats
+        self.summaries: list[Tensor | StartedChecksum | Unchanged] = []  # a tensor for floats
+        self.values: list[np.ndarray | int] = []  # the same on the host, once it has been checked
         self.skipped_axes: list[tuple[int, ...]] = []  # for each summary; see `_expanded_axes`
         self.weights: set[int] = set()  # the ids of the parameters among the operands
         self.plain: set[int] = set()  # likewise of the other plain tensors, or of their bases
@@ -112,7 +124,9 @@ class OperandLog:
         self.has_functions = False  # it has applied a custom autograd function
         self.has_inner_backward = False  # it has run a backward pass itself
         self.has_changed_gradients = False  # in a hook
-        self._positions: dict[int, tuple[weakref.ref[Tensor], int, int]] = {}  # by a tensor's id
+        # The position of each summary, by the tensor's storage and by its place and version there
+        self._positions: weakref.WeakKeyDictionary[Any, dict[Hashable, int]]
+        self._positions = weakref.WeakKeyDictionary()
         self._chosen = WeakIdKeyDictionary()  # the tensors that follow from such a choice
 
     def run(
@@ -215,7 +229,12 @@ class OperandLog:
         """Has later operators log the whole `x`, which a kernel without a rule may have written."""
         if x.dtype.is_floating_point and not is_split(x) and x.compute is None:
             root_of(x).is_from_unknown_code = True
-            self._positions.pop(id(x.local), None)  # PyTorch does not count such a write.
+            self.forget(x.local)
+
+    def forget(self, x: Tensor) -> None:
+        """Reads the plain `x` again at its next use, since PyTorch has not counted a write."""
+        if _is_dense(x):
+            self._positions.pop(x.untyped_storage(), None)
 
     def _add_operands(self, name: str, operands: Iterable[object], frame: FrameType) -> None:
         entry = LoggedOperator(name, frame.f_code.co_filename, frame.f_lineno, [], [])
@@ -253,22 +272,26 @@ class OperandLog:
                 entry.numbers.append(float(x))
 
     def _describe_tensor(self, x: Tensor, entry: LoggedOperator) -> None:
-        is_dense = x.layout == torch.strided and not (x.is_nested or x.is_meta or x.is_quantized)
-        if not is_dense:
+        if not _is_dense(x):
             return
         if isinstance(base := compat.base_of(x), nn.Parameter):  # weights.py compares those
             self.weights.add(id(base))
             return
         self.plain.add(id(base))
-        reference, writes, position = self._positions.get(id(x), (None, 0, 0))
-        if reference is None or reference() is not x or writes != compat.write_count(x):
-            position = len(self.summaries)
+        key = x.storage_offset(), x.shape, x.stride(), x.dtype, compat.write_count(x)
+        positions = self._positions.setdefault(x.untyped_storage(), {})
+        if key not in positions:
+            positions[key] = len(self.summaries)
             self.skipped_axes.append(_expanded_axes(x))
-            self.summaries.append(summary(x))
+            self.summaries.append(self._unchanged(x, key) or summary(x))
             self.has_16_bits |= x.is_floating_point() and x.itemsize == 2
-            self._positions[id(x)] = weakref.ref(x), compat.write_count(x), position
         entry.numbers.append(tuple(x.shape))
-        entry.tensors.append(position)
+        entry.tensors.append(positions[key])
+
+    def _unchanged(self, x: Tensor, key: Hashable) -> Unchanged | None:
+        forward = self._forward
+        position = forward._positions.get(x.untyped_storage(), {}).get(key) if forward else None
+        return None if forward is None or position is None else Unchanged(forward, position)
 
 
 class _Active(threading.local):
@@ -320,6 +343,11 @@ def is_called_by_model() -> bool:
     while frame.f_back and frame.f_globals.get("__name__") in _PASSING:
         frame = frame.f_back
     return not str(frame.f_globals.get("__name__")).startswith(_FRAMEWORKS)
+
+
+def _is_dense(x: Tensor) -> bool:
+    is_strided = type(x) in (Tensor, nn.Parameter) and x.layout == torch.strided
+    return is_strided and not (x.is_nested or x.is_meta or x.is_quantized)
 
 
 def _sharded_in(values: Iterable[object]) -> list[Sharded]:

@@ -60,7 +60,7 @@ class CallChecks:
         self._is_forward_due = True
         trains = any(x.requires_grad for x in outputs)
         if trains:
-            self._call.backward_log = OperandLog()
+            self._call.backward_log = OperandLog(self._log)
             self._writes = UnseenWrites([*inputs, *filter(is_saved_result, whole)])
             late_hooks.refuse(module, whole)
         # An elastic job may have other ranks by the next call.
@@ -80,7 +80,7 @@ class CallChecks:
         """Checks both passes, before the optimizer can use their gradients. Collective."""
         self._check_forward()
         if log := self._call.backward_log:
-            self._call.backward_log = OperandLog()
+            self._call.backward_log = OperandLog(self._log)
             self._check(self._ended(log, []))
         self._writes.check(self._line)
 

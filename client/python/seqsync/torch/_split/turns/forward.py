@@ -285,7 +285,7 @@ class ForwardPass:
             if call and log.weights and not call.graphs:  # A compiled graph logs nothing.
                 request.weights.unused |= request.state.weights.keep_only(log.weights)
 
-        turn.plain_operands = log.plain
+        turn.log = log
         model.has_large_attributes |= results.has_large_attributes
         model.has_tensor_hooks |= log.has_tensor_hooks
         model.has_functions |= log.has_functions

@@ -365,7 +365,7 @@ class CallInTurns:
                 further = request.argument_objects | present.objects_in(edits, "new", request.state)
                 used = self._own_turn.further_paths
                 request.present.note_return({k: x for k, x in further.items() if k in used})
-                request.watch_writes(unpacked.saved, self._own_turn.plain_operands)
+                request.watch_writes(unpacked.saved, self._own_turn.log.plain)
                 request.present.is_read_later = self._own_turn.repeats_model_code()
             request.forget_script()
             self.model.changing[request.module] = request.state.changing()

@@ -27,6 +27,7 @@ from seqsync.torch._models.turn.adapter import naming_owner
 from seqsync.torch._sharded.call import RunningTurn
 from seqsync.torch._sharded.interop import checkpoints
 from seqsync.torch._sharded.operand_check import Operands
+from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._sharded.tensor import full_tensor, is_split
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.gradients import Outputs
@@ -93,7 +94,7 @@ class Turn:
         self.graph: Graph | None = None
         self.graph_version = model.failures.graph_version
         self.further_paths: set[str] = set()  # of the `TurnState`, which the graph may read
-        self.plain_operands: set[int] = set()  # see `OperandLog.plain`
+        self.log = OperandLog()
         self.peak: PeakCheck | None = None
         self.unchecked_operands: Operands | None = None
         # The first forward pass leaves these.
