@@ -122,11 +122,11 @@ def refuse_on_gpus():
 
     set_gains(differ=True)
     x = batch().cuda()
-    for then in lambda loss: loss.backward(), lambda loss: model(x):
+    for has_backward in True, False:
         model = seqsync.torch.parallelize(Net(with_noise).cuda())
         loss = model(x).sum()
         with pytest.raises(seqsync.Error, match="the ranks give different values to mul"):
-            then(loss)
+            loss.backward() if has_backward else model(x)
 
 
 def test_on_gpus_the_error_comes_with_the_backward_pass_or_the_next_call(gpus):
@@ -155,7 +155,6 @@ def with_mean(net, x):
     scale = x.detach().abs().max()[None] * torch.ones(1)
     if hasattr(net, "_seqsync"):
         dist.all_reduce(scale, dist.ReduceOp.MAX)
-        dist.all_gather_object([None, None], x.shape[1])
         dist.all_reduce(scale, group=net.alone[dist.get_rank()])
     return x / scale
 
@@ -192,8 +191,13 @@ def with_negatives(net, x):
     return x
 
 
+def with_lengths(net, x):
+    dist.all_gather_object([None, None], x.shape[1])
+    return x
+
+
 def refuse_sums():
-    for between in with_count, with_plain_count, with_negatives:
+    for between in with_count, with_plain_count, with_negatives, with_lengths:
         with pytest.raises(seqsync.Error, match="test_own_values.py:.* would count the batch once"):
             seqsync.torch.parallelize(Net(between))(batch())
 

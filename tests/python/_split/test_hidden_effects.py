@@ -1,5 +1,6 @@
 """Effects that a turn could lose or repeat reach the script as in the plain run, or are refused."""
 
+import argparse
 import functools
 import multiprocessing
 import os
@@ -14,6 +15,7 @@ import pytest
 import torch
 from support.split.jobs import WIDTH, Job, Net, compare, error, expecting
 from support.split.variable import set_variable
+from support.split.weights import norm_of
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -173,17 +175,37 @@ def thread_assigns_what_no_call_reads(job):
     job.log.append(options.should_stop)
 
 
+def thread_reads_settings(job):
+    """The model holds the same settings, has an attribute of the same name, and a trainer."""
+
+    def work():
+        batch = {}
+        batch["x"] = table["gain"] * options.length
+        job.log += [batch["x"], options.tag]
+
+    def gain_of(net):
+        net.options.calls += 1
+        return table["gain"] * net.options.length
+
+    table = {"gain": 0.5}
+    options = argparse.Namespace(length=2, tag=job.rank, calls=0)
+    trainer = types.SimpleNamespace(batches=queue.Queue())
+    train_beside(job, work, gain_of, options=options, trainer=trainer)
+    job.log.append(options.calls)
+
+
 @pytest.mark.parametrize(
     "loops, conflicts",
     [
         ([thread_assigns_an_attribute, thread_assigns_a_variable, thread_assigns_an_item], 3),
         ([thread_reads_an_attribute, thread_assigns_what_no_call_reads], 1),
+        ([thread_reads_settings], 0),
     ],
-    ids=["conflicts", "others"],
+    ids=["conflicts", "others", "none"],
 )
 def test_a_thread_and_a_turn_do_not_disturb_each_other(launch, loops, conflicts):
     lines, _ = launch(compare, 2, [("DDP", loop) for loop in loops])[0]
-    assert sum("another thread use" in x for x in lines) == conflicts, lines
+    assert sum("its own turns" in x for x in lines) == conflicts, lines
 
 
 # Views of arguments
@@ -415,6 +437,17 @@ def own_value_in_pass_11(job):
     job.train(model, loss_of, steps=11)
 
 
+def late_guard_against_spikes(job):
+    model = job.wrap()
+    for step in range(2):
+        with model.no_sync():
+            job.backward(error(model(job.batch()), 1), model)
+        model.to(job.device)
+        if step and norm_of(model) > 0:
+            model.zero_grad()
+        job.backward(error(model(job.batch()), 1), model)
+
+
 TWO_GRAPHS = "two graphs instead of one"
 UNSEEN = "has changed through .data"
 REFUSED = {
@@ -426,6 +459,7 @@ REFUSED = {
     "argument": (lambda job: write_through_data(job, "argument"), UNSEEN),
     "result": (lambda job: write_through_data(job, "result"), UNSEEN),
     "table": (lambda job: write_through_data(job, "table"), UNSEEN),
+    "spike": (late_guard_against_spikes, "weights.py"),
     "pass 11": (own_value_in_pass_11, "the ranks give different values to"),
 }
 

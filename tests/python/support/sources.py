@@ -26,6 +26,8 @@ FOREIGN = {
     "torch._models.adapter": "_cp_plan",
     "torch._models.layers.compiled_layers": "_z3_leaf",
     "torch._models.wrap": "_gradient_checkpointing_func",
+    "torch._split.state.script_code": "_foreach_zero_",
+    "torch._split.state.weight_access": "_apply",
     "torch._split": "_clean_inflight_param_registry _current_frames _fields _getframe _make "
     "_replace _running_engine_backward",
     "torch._models.call.collectives": "_getframe",

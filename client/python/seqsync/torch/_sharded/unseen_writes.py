@@ -91,10 +91,11 @@ def _can_watch(x: Tensor) -> bool:
 
 
 def _watch(x: Tensor) -> _Watched:
-    if x.nbytes > _COPIED_BYTES:
-        return _Watched(weakref.ref(x), _stamp(x), _values(x))
+    values = _values(x).clone()
+    if x.untyped_storage().nbytes() > _COPIED_BYTES:
+        return _Watched(weakref.ref(x), _stamp(x), values)
     alias = x.detach()  # The script may drop `x`, which only the graph of one process would keep.
-    return _Watched(lambda: alias, _stamp(x), _values(x).clone())
+    return _Watched(lambda: alias, _stamp(x), values)
 
 
 def _stamp(x: Tensor) -> tuple[int, int]:

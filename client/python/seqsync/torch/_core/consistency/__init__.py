@@ -2,7 +2,7 @@
 
 The start of each call compares the batch:
 
-    inputs.py        compares the batches, or joins them
+    inputs.py        compares the batches
     descriptions.py  the short texts by which they are compared
     rounding.py      whether two copies differ only by rounding
     overwrites.py    gives such copies the values of the first rank

@@ -5,11 +5,8 @@ from __future__ import annotations
 import array
 import datetime
 import enum
-import functools
-import io
 import numbers
 import pathlib
-import types
 import zlib
 from collections import deque
 from collections.abc import Mapping
@@ -17,9 +14,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from seqsync import _packages
 from seqsync.torch._core import containers
 from seqsync.torch._core.structure import Leaf
 from seqsync.torch._transport.memory import checksum, checksums
@@ -31,10 +27,6 @@ _SHOWN = (
 )
 _BUFFERS = bytes, bytearray, memoryview, array.array
 _COLLECTIONS = Mapping, list, tuple, deque
-_FUNCTIONS = types.FunctionType, types.MethodType, functools.partial
-# They hold nothing of a batch.
-_NO_DATA = nn.Module, io.IOBase, types.ModuleType, types.BuiltinFunctionType, types.EllipsisType
-_NO_DATA_PACKAGES = _packages.PROCESS_OBJECTS | {"logging", "threading", "_thread", "re"}
 # Scripts pass their parsed arguments to models, and these differ in every process.
 _OF_PROCESS = frozenset(
     "rank local_rank global_rank node_rank process_index local_process_index "

@@ -56,7 +56,8 @@ class CallChecks:
         outputs = list(tensors_of(result).values())
         whole = [x for x in outputs if not (type(x) is Sharded and (is_split(x) or x.compute))]
         whole = list(map(full_tensor, whole))
-        self._forward = self._ended(self._log, whole)
+        # Any other output may differ, as a time does. Each rank then has one process's value.
+        self._forward = self._ended(self._log, [x for x in whole if x.requires_grad])
         self._is_forward_due = True
         trains = any(x.requires_grad for x in outputs)
         if trains:

@@ -15,7 +15,6 @@ import torch
 
 from seqsync import _packages, _patches
 from seqsync.errors import UnsupportedError
-from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running
 
@@ -59,10 +58,8 @@ def _notify(name: str, arguments: tuple[object, ...]) -> None:
 
 
 def _counts_each_rank(name: str, arguments: tuple[object, ...]) -> bool:
-    """Returns False for a mean, a maximum or a minimum, and for a gather of sizes or objects."""
-    if "gather" in name:
-        return any(x.is_floating_point() for x in tensors_of(arguments).values())
-    return "reduce" in name and compat.is_sum(arguments)
+    """Returns False for a mean, a maximum and a minimum."""
+    return "gather" in name or ("reduce" in name and compat.is_sum(arguments))
 
 
 def _refuse_in(call: SplitCall, arguments: tuple[object, ...]) -> None:

@@ -4,42 +4,65 @@
 
 operand_check.py cannot know which elements an operator reads, and would take such leftovers for a
 value that differs between the ranks.
+
+This needs a function mode. A patch of `torch.empty` would miss its aliases, and would stay in the
+tables that Dynamo and `torch.device` build at their first use.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.overrides import TorchFunctionMode
 
 from seqsync import _patches
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import operand_log
-from seqsync.torch._sharded.operators import Function
+from seqsync.torch._sharded.interop import unpatched
+
+_ALLOCATORS = {
+    *(torch.empty, torch.empty_like, torch.empty_strided),
+    *(Tensor.new_empty, Tensor.new_empty_strided),
+}
+_may_be_patch = functools.lru_cache(4096)(unpatched.may_be_patch)
 
 
 def zeroed(has_tiles: bool) -> contextlib.AbstractContextManager[object]:
     """Returns a block in which the model's new tensors are zero.
 
-    It leaves compiled models alone. Dynamo guards these functions, so a checkpoint would recompute
+    It leaves compiled models alone. Dynamo guards the active modes, so a checkpoint would recompute
     with another graph. The tensors that a graph makes are not logged anyway.
     """
-    if has_tiles or compat.uses_compile():
-        return contextlib.nullcontext()
-    return _patches.allocators.wrapped(_allocate)
+    return contextlib.nullcontext() if has_tiles or compat.uses_compile() else _ZeroedMemory()
 
 
-@compat.never_begins_graph
-def _allocate(original: Function, /, *args: Any, **kwargs: Any) -> Any:
-    result = original(*args, **kwargs)
-    # The model may have begun to compile inside this call.
-    if type(result) is not Tensor or torch.compiler.is_dynamo_compiling():
+def paused() -> contextlib.AbstractContextManager[object]:
+    """Returns a block for seqsync's own work on each weight, which the mode would slow down."""
+    is_innermost = _ZeroedMemory in map(type, compat.function_modes()[-1:])
+    return compat.without_innermost_mode() if is_innermost else contextlib.nullcontext()
+
+
+class _ZeroedMemory(TorchFunctionMode):
+    def __torch_function__(
+        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = compat.all_options(func, kwargs)
+        replaced = unpatched.replaced_by(func) if _may_be_patch(func) else None
+        if replaced:  # The script's wrapper is running already.
+            with _patches.original_function(*replaced):
+                return replaced.original(*args, **kwargs)
+        result = func(*args, **kwargs)
+        # The model may have begun to compile inside this call.
+        if type(result) is not Tensor or torch.compiler.is_dynamo_compiling():
+            return result
+        if func in _ALLOCATORS and "out" not in kwargs and operand_log.is_called_by_model():
+            _fill_with_zeros(result)
         return result
-    if "out" not in kwargs and operand_log.is_called_by_model():
-        _fill_with_zeros(result)
-    return result
 
 
 @compat.unrecorded

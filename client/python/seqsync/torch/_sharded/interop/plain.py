@@ -81,7 +81,7 @@ def _logged(call: SplitCall, hook: Hook) -> Hook:
 
 
 def _is_own(hook: object) -> bool:
-    """A script's function mode leads seqsync's hooks here too, although they use the original."""
+    """A function mode leads seqsync's hooks to the patch too, although they use the original."""
     return str(getattr(getattr(hook, "func", hook), "__module__", "")).startswith("seqsync.torch._")
 
 

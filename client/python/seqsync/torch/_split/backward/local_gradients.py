@@ -69,10 +69,11 @@ class LocalGradients:
         if use is None or use.line is None:
             return
         grads = (p.grad for p in self._find_weights())
-        if not any(grad is not None and grad.any() for grad in grads):
-            self.end()
-        else:
+        are_cleared = not any(grad is not None and grad.any() for grad in grads)
+        if not (are_cleared and use.may_clear):
             self._note_use(use.line)
+        if are_cleared:
+            self.end()
 
     def before_step(self, stepped: Iterable[int]) -> None:
         """Counts an optimizer's step as a use of the gradients.

@@ -398,7 +398,9 @@ class Beginning:
         is_in_smaller_group = saved.runtime is not model.runtime
         if not (saved.hints.may_have_obstacle or meets_other_groups or is_in_smaller_group):
             return
-        reason = saved.state.obstacle()
+        reason = saved.state.obstacle(
+            saved.runtime.group if saved.hints.may_have_obstacle else None
+        )
         if is_second_attempt:  # A group without a failed call has gone on.
             is_found = saved.runtime.group.on_any_rank(reason is not None)
         else:

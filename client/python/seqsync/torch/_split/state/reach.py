@@ -125,8 +125,9 @@ class Reach:
         self._variables: set[str] = set()  # likewise, as global variables
         self._names_in_calls: set[str] = set()  # the same, without those of constructors
         self._names_of_script: set[str] = set()  # of those, the ones outside installed packages
-        self._assigned: set[str] = set()  # the variables and attributes that those calls assign
-        self._deep_queue: str | None = None  # the path of one that may be the trainer's
+        # The names that those calls assign, each with its class if it is an attribute of `self`
+        self._assigned: set[tuple[str, str]] = set()
+        self._queues: list[str] = []  # their paths
         self._pending: deque[tuple[str, Any, int]] = deque()
         self._objects_left = _OBJECTS_MAX
         self._as_large = as_large
@@ -144,8 +145,10 @@ class Reach:
             self._search()
         self._find_unread_containers()
         self._find_values_of_threads()
-        if self._deep_queue and not self._names_in_calls.isdisjoint(_QUEUE_METHODS):
-            self._add_queue(self._deep_queue)
+        if path := next(filter(self._may_use_queue, self._queues), None):
+            self.obstacle = (
+                f"it can reach the queue {shown(path)}, whose items no turn can put back"
+            )
 
     @property
     def may_have_obstacle(self) -> bool:
@@ -197,14 +200,21 @@ class Reach:
     def _add_read_by_thread(self, path: str, key: str) -> None:
         is_cell = isinstance(self.objects[path], types.CellType)
         name = path.rpartition(".")[2] if is_cell else key
-        if name in self._assigned or path.endswith(" buffers"):  # which change in place
+        classes = ["", *(x.__qualname__ for x in self._owners.get(path, object).__mro__)]
+        is_assigned = any((x, name) in self._assigned for x in classes)
+        if is_assigned or path.endswith(" buffers"):  # which change in place
             self.obstacle = self.obstacle or used_by_thread(path if is_cell else f"{path}.{key}")
-        else:
+        elif is_cell or key in self._names_in_calls | self._variables:
             self.read_by_threads.append((path, key))
+        else:
+            self.left_alone.add((path, key))
 
-    def _add_queue(self, path: str) -> None:
-        text = f"it can reach the queue {shown(path)}, whose items no turn can put back"
-        self.obstacle = self.obstacle or text
+    def _may_use_queue(self, path: str) -> bool:
+        """Returns False for one in an attribute that no call names, such as that of a trainer."""
+        name = path.rpartition(".")[2]
+        if path.startswith(("function", "argument")) or not name.isidentifier():
+            return True
+        return not self._names_in_calls.isdisjoint([name, *_QUEUE_METHODS])
 
     def _search(self) -> None:
         while self._pending:
@@ -399,7 +409,7 @@ class Reach:
         if depth <= _OUTLET_DEPTH_MAX:
             self.outlet = self.outlet or _describe_outlet(path, x)
         if issubclass(kind, _QUEUES):
-            self._note_queue(path, depth)
+            self._queues.append(path)
         elif objects.is_function(x):
             self._add_function(path, x)
         elif issubclass(kind, contents.GENERATORS):
@@ -413,12 +423,6 @@ class Reach:
             self._pending.append((path, x.__self__, depth))
         elif kind is threading.local or (objects.is_plain(kind) and has_dict(x)):
             self._add_object(path, x, depth)
-
-    def _note_queue(self, path: str, depth: int) -> None:
-        if depth <= _OUTLET_DEPTH_MAX:
-            self._add_queue(path)
-        else:
-            self._deep_queue = path
 
     def _add_container(self, path: str, x: Any, depth: int) -> None:
         if isinstance(x, dict):
@@ -466,7 +470,7 @@ class Reach:
         home = str(function.__globals__.get("__name__"))
         if home.startswith(("torch.distributed", "deepspeed.")):
             return
-        variables, attributes, assigned, _ = script_code.names_in(function.__code__)
+        variables, attributes, assigned, on_self, _ = script_code.names_in(function.__code__)
         cells = list(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
         if not self._is_of_script(home):  # a decorator leads to the script's function
             values = (x for _, cell in cells for x in contents.read(cell).values())
@@ -476,7 +480,9 @@ class Reach:
         self._variables |= variables
         if function.__name__ != "__init__":
             self._names_in_calls |= attributes
-            self._assigned |= assigned
+            self._assigned.update(("", name) for name in assigned)
+            class_name = function.__qualname__.rpartition(".")[0]
+            self._assigned.update((class_name, name) for name in on_self)
             if script_code.is_of_script(home):
                 self._names_of_script |= attributes
         if variables and vars(sys.modules.get(home, sys)) is function.__globals__:

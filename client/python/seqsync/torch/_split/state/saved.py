@@ -85,6 +85,7 @@ class SavedState:
         self.objects: dict[str, Any] = {}  # that are saved at the call, by path
         self.own_work: set[Place] = set()  # where passes have left objects of this process
         self._constants: dict[str, Tensor] = {}
+        self._scalars: dict[str, dict[Any, Any]] = {}  # as the ranks have compared them
         self._differing: set[Any] = set()  # the places at which the ranks have other values
         weights = _addresses_of_weights(reach)
         for path, x in reach.objects.items():
@@ -181,6 +182,7 @@ class SavedState:
         places = snapshot.differing(group, digests).union(with_graph)
         self.large.exchange(group, places)
         self._differing = places
+        self._scalars = scalars
 
         values = {path: scalars[path] for path in scalars if path in places}
         for place in places:
@@ -194,16 +196,19 @@ class SavedState:
             values, keys, reach.names if values else set(), generators, with_graph, group.rank
         )
 
-    def obstacle(self) -> str | None:
-        """Says why turns would change what the script or its threads see. It follows `to_lend`."""
+    def obstacle(self, group: Group | None) -> str | None:
+        """Says why turns would change what the script or its threads see. It follows `to_lend`.
+
+        With a `group`, it is collective, and also compares the values that threads read.
+        """
         reach = self._reach
-        lent = (
-            f"{path}.{key}"
-            for path, key in reach.read_by_threads
-            if (path, key) in self._differing
-            or (path in self._differing and key in reach.scalars[path])
-        )
-        path = self.large.conflict() or next(lent, None)
+        lent = [place for place in reach.read_by_threads if place in self._differing]
+        if group:
+            own = [place for place in reach.read_by_threads if place[0] in self._differing]
+            places = sorted(set().union(*group.objects(own)))
+            values = {(x, key): repr(self._scalars.get(x, {}).get(key)) for x, key in places}
+            lent += sorted(snapshot.differing(group, values).intersection(own))
+        path = self.large.conflict() or next((f"{path}.{key}" for path, key in lent), None)
         return reach.obstacle or (path and used_by_thread(path))
 
     def _descriptions(self, data: dict[tuple[str, Any], Any]) -> dict[tuple[str, Any], str]:

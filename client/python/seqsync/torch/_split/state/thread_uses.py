@@ -77,7 +77,7 @@ class ThreadUses:
         """Notes the names of `function`, and returns the values of its variables."""
         names = names_in(function.__code__)
         self.attributes |= names.attributes
-        self._assigned_names |= names.assigned
+        self._assigned_names |= names.assigned | names.assigned_on_self
         self._changed_names |= names.changed
         values = self._add_table(function.__globals__, {x: x for x in names.variables})
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
