@@ -106,7 +106,7 @@ def update_split(record: RankRecord) -> None:
         record.kept_gradient_bytes, record.kept_gradient_text = max(
             filter(None, kept), default=(0, "")
         )
-    if not (turns := sys.modules.get("seqsync.torch._models.turn.adapter")):
+    if not (turns := sys.modules.get("seqsync.torch._split.adapter.adapter")):
         return
     if record.variable:
         # Any part of a split call may round differently, also a frozen one or a teacher's.

@@ -31,7 +31,7 @@ from seqsync.errors import UnsupportedError, warn
 from seqsync.integrations import trl, versions
 from seqsync.torch._core import streams
 from seqsync.torch._internals import compat
-from seqsync.torch._models.sending.values import is_scalar
+from seqsync.torch._split.sending.values import is_scalar
 
 # Earlier versions compute the metrics from the logits, which costs more than a replay.
 _OLDEST = "1.20"

@@ -24,7 +24,6 @@ from seqsync.torch._models.call.hooks import count_hooks
 from seqsync.torch._models.call.unsplit_call import has_graph
 from seqsync.torch._models.explain.record import RecordedCall
 from seqsync.torch._models.layers.module_tree import is_trainable
-from seqsync.torch._models.sending.packing import pack
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
 from seqsync.torch._sharded.call import is_bypassed, running, turn_options, with_turn_options
 from seqsync.torch._sharded.tensor import from_local, to_local
@@ -33,6 +32,7 @@ from seqsync.torch._split.calls.joining_facts import thread
 from seqsync.torch._split.calls.routes import route
 from seqsync.torch._split.model.watched import MARK, WatchedModel
 from seqsync.torch._split.prediction.clips import Clip, MeasuredClips
+from seqsync.torch._split.sending.packing import pack
 
 PARTS = "encoder", "decoder"  # the modules that `encode` and `decode` run
 _MOST_COMPRESSION = 32  # of the height and the width, for a VAE that does not name its own

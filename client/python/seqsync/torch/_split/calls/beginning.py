@@ -16,7 +16,6 @@ from seqsync.torch._core.averaging import experts
 from seqsync.torch._models.arguments import Inputs, as_arguments, by_name
 from seqsync.torch._models.call.unsplit_call import has_long_input
 from seqsync.torch._models.layers.module_tree import has_stack
-from seqsync.torch._models.sending.packing import Packed
 from seqsync.torch._models.wrap import Args, Kwargs, Method
 from seqsync.torch._sharded.call import source_line
 from seqsync.torch._split.backward import weight_hooks
@@ -35,6 +34,7 @@ from seqsync.torch._split.prediction.ahead import ExpectedCall
 from seqsync.torch._split.prediction.planner import TurnPlan
 from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.reporting.training import training
+from seqsync.torch._split.sending.packing import Packed
 from seqsync.torch._split.state import frozen
 from seqsync.torch._split.turns import request
 from seqsync.torch._split.turns.relay import CallInTurns

@@ -21,13 +21,13 @@ from torch import Tensor
 
 from seqsync.torch._internals import compat
 from seqsync.torch._models.call import outputs
-from seqsync.torch._models.sending.packing import is_dense
 from seqsync.torch._sharded.operators import each_tensor
 from seqsync.torch._sharded.semantics import geometry, views
 from seqsync.torch._sharded.semantics.views import ViewStep
 from seqsync.torch._sharded.tensor import Sharded, ViewFamily, full_tensor, is_split, repeat_view
 from seqsync.torch._split.outputs import lazy
 from seqsync.torch._split.outputs.lazy import LazyTensor
+from seqsync.torch._split.sending.packing import is_dense
 
 _COMPARED_MAX = 16  # more views of one base count as overlapping, which spares comparing all pairs
 

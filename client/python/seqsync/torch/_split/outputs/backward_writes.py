@@ -19,11 +19,11 @@ from seqsync._patching import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._models.call.outputs import LARGE_BYTES
-from seqsync.torch._models.sending.packing import is_dense
 from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import Sharded, full_tensor, repeat_view
 from seqsync.torch._split.outputs.aliases import Place, Steps, fill
 from seqsync.torch._split.outputs.lazy import LazyTensor
+from seqsync.torch._split.sending.packing import is_dense
 from seqsync.torch._transport.memory import StartedChecksum, finish_checksums, start_checksum
 
 # By position, a tensor with the new values, and the steps that lead from it to the written view.

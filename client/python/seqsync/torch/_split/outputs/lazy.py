@@ -18,7 +18,6 @@ from torch import Tensor
 
 from seqsync import _patches
 from seqsync.torch._internals import compat
-from seqsync.torch._models.sending.packing import SentLate
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.tensor import Uncomputed, full_tensor
 from seqsync.torch._split.outputs.methods import (
@@ -29,6 +28,7 @@ from seqsync.torch._split.outputs.methods import (
     run_backward,
     view_like,
 )
+from seqsync.torch._split.sending.packing import SentLate
 
 aten = torch.ops.aten
 HOST = torch.device("cpu")

@@ -20,9 +20,6 @@ from seqsync.torch._core.averaging.owners import full_shape
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
 from seqsync.torch._models.call import outputs
-from seqsync.torch._models.sending import contents, own_logits
-from seqsync.torch._models.sending.packing import is_dense, pack
-from seqsync.torch._models.sending.snapshot import Edits
 from seqsync.torch._sharded.call import agreed, source_line
 from seqsync.torch._sharded.logits.formula import Formula
 from seqsync.torch._sharded.logits.sizes import VOCABULARY
@@ -42,6 +39,9 @@ from seqsync.torch._split.outputs.inner_outputs import (
 )
 from seqsync.torch._split.outputs.logits.tensor import LARGE_BYTES
 from seqsync.torch._split.outputs.route import OutputRoute
+from seqsync.torch._split.sending import contents, own_logits
+from seqsync.torch._split.sending.packing import is_dense, pack
+from seqsync.torch._split.sending.snapshot import Edits
 from seqsync.torch._transport.group import Group
 
 

@@ -42,12 +42,12 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._core.containers import SCALARS
 from seqsync.torch._internals import compat
 from seqsync.torch._models.call.outputs import LARGE_BYTES
-from seqsync.torch._models.sending import contents, own_device
-from seqsync.torch._models.sending.contents import Edit, Items, Key
-from seqsync.torch._models.sending.packing import Packed, SentLate, is_dense, pack
-from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._sharded.tensor import Uncomputed
 from seqsync.torch._split.outputs import lazy
+from seqsync.torch._split.sending import contents, own_device
+from seqsync.torch._split.sending.contents import Edit, Items, Key
+from seqsync.torch._split.sending.packing import Packed, SentLate, is_dense, pack
+from seqsync.torch._split.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._split.state.reach import HOOK_TABLES, SENT_BYTES, Reach, mutables_in, shown
 from seqsync.torch._split.state.saved import COPIED_ELEMENTS, SavedState
 

@@ -45,10 +45,10 @@ from torch import Tensor, nn
 from seqsync import _packages
 from seqsync.torch._core.containers import SCALARS, has_dict
 from seqsync.torch._internals import compat, fsdp1
-from seqsync.torch._models.sending import contents, objects
-from seqsync.torch._models.sending.contents import Names
-from seqsync.torch._models.sending.packing import SentLate
-from seqsync.torch._models.sending.values import CONTAINERS, is_data, is_mutable, is_scalar
+from seqsync.torch._split.sending import contents, objects
+from seqsync.torch._split.sending.contents import Names
+from seqsync.torch._split.sending.packing import SentLate
+from seqsync.torch._split.sending.values import CONTAINERS, is_data, is_mutable, is_scalar
 from seqsync.torch._split.state import script_code
 from seqsync.torch._split.state.large import sizes
 from seqsync.torch._split.state.thread_uses import ThreadUses, id_of_table

@@ -7,7 +7,7 @@ A rank saves them when it makes the call, and sends those that differ between th
 runs on the owner's values, and is undone afterwards. Only the owner then repeats its changes.
 
 What a pass starts on this rank, such as the transfer of a block of weights, is not undone.
-See Note [Lending state] in _models/sending/snapshot.py.
+See Note [Lending state] in sending/snapshot.py.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from torch.utils.weak import WeakIdKeyDictionary
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
-from seqsync.torch._models.sending import contents, own_device, snapshot
-from seqsync.torch._models.sending.contents import Edit, Key
-from seqsync.torch._models.sending.packing import SentLate, pack
-from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, Swap, View
-from seqsync.torch._models.sending.values import stable_copy
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.tensor import Sharded
+from seqsync.torch._split.sending import contents, own_device, snapshot
+from seqsync.torch._split.sending.contents import Edit, Key
+from seqsync.torch._split.sending.packing import SentLate, pack
+from seqsync.torch._split.sending.snapshot import Edits, StateSnapshot, Swap, View
+from seqsync.torch._split.sending.values import stable_copy
 from seqsync.torch._split.state import other_threads, weight_access
 from seqsync.torch._split.state.large.lending import LargeCache, LargeState
 from seqsync.torch._split.state.reach import (

@@ -16,7 +16,7 @@ from torch import nn
 
 from seqsync.torch._core.containers import SCALARS, has_dict
 from seqsync.torch._internals import compat
-from seqsync.torch._models.sending import contents
+from seqsync.torch._split.sending import contents
 from seqsync.torch._split.state import other_threads
 from seqsync.torch._split.state.script_code import is_function_of_script, names_in
 

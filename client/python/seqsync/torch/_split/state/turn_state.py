@@ -19,11 +19,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from seqsync.torch._models.sending import contents, own_device
-from seqsync.torch._models.sending.contents import Items, Key
-from seqsync.torch._models.sending.packing import is_dense
-from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._sharded.tensor import Sharded, to_local
+from seqsync.torch._split.sending import contents, own_device
+from seqsync.torch._split.sending.contents import Items, Key
+from seqsync.torch._split.sending.packing import is_dense
+from seqsync.torch._split.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._split.state.present import Changes, Hooks, Own, objects_in
 from seqsync.torch._split.state.saved import SavedState
 

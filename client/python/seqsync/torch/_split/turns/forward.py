@@ -16,9 +16,6 @@ from seqsync.torch._core.runtime import TurnOptions
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.explain.record import RecordedCall
-from seqsync.torch._models.sending import own_device
-from seqsync.torch._models.sending.packing import Packed
-from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import refuse, with_turn_options
 from seqsync.torch._sharded.interop import new_memory
@@ -34,6 +31,9 @@ from seqsync.torch._split.outputs.results import Results
 from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.prediction import head, room
 from seqsync.torch._split.prediction.tokens import Shape
+from seqsync.torch._split.sending import own_device
+from seqsync.torch._split.sending.packing import Packed
+from seqsync.torch._split.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._split.state.borrowed import LateWrite
 from seqsync.torch._split.state.present import Changes, objects_in
 from seqsync.torch._split.state.turn_state import ArrayCopies, TurnState

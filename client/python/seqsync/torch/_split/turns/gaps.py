@@ -12,8 +12,8 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from seqsync.torch._models.sending.packing import Packed, is_dense
 from seqsync.torch._sharded.tensor import Sharded, is_split
+from seqsync.torch._split.sending.packing import Packed, is_dense
 from seqsync.torch._split.waiting import holding
 
 # By the position of each argument with gaps, its strides, or None if they cost too much memory

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from seqsync.torch._models.sending.packing import Packed
 from seqsync.torch._split.backward.gradients import Grads
+from seqsync.torch._split.sending.packing import Packed
 from seqsync.torch._split.state.present import Changes
 from seqsync.torch._split.state.saved import Lent
 from seqsync.torch._split.turns.gaps import Gaps

@@ -23,8 +23,6 @@ from seqsync.torch._core import streams
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._models.sending import contents, own_device, snapshot
-from seqsync.torch._models.sending.packing import Packed, StandIn, broadcast, is_dense, pack
 from seqsync.torch._sharded.unseen_writes import UnseenWrites
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
 from seqsync.torch._split.backward.gradients import with_flags
@@ -34,6 +32,8 @@ from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import OfferTerms
 from seqsync.torch._split.prediction.limits import Limits
 from seqsync.torch._split.prediction.tokens import Shape
+from seqsync.torch._split.sending import contents, own_device, snapshot
+from seqsync.torch._split.sending.packing import Packed, StandIn, broadcast, is_dense, pack
 from seqsync.torch._split.state import present
 from seqsync.torch._split.state.frozen import FrozenWeights
 from seqsync.torch._split.state.large.lending import LargeCache

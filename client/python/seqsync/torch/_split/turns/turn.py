@@ -20,15 +20,12 @@ from seqsync.torch._core.gpu.cudnn_plans import Choices
 from seqsync.torch._core.runtime import History, TurnOptions
 from seqsync.torch._internals import compat
 from seqsync.torch._models.call.hooks import count_hooks
-from seqsync.torch._models.sending import contents
-from seqsync.torch._models.sending.packing import SentLate, broadcast, pack
-from seqsync.torch._models.sending.snapshot import Edits
-from seqsync.torch._models.turn.adapter import naming_owner
 from seqsync.torch._sharded.call import RunningTurn
 from seqsync.torch._sharded.interop import checkpoints
 from seqsync.torch._sharded.operand_check import Operands
 from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._sharded.tensor import full_tensor, is_split
+from seqsync.torch._split.adapter.adapter import naming_owner
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.gradients import Outputs
 from seqsync.torch._split.memory.peak import PeakCheck
@@ -40,6 +37,9 @@ from seqsync.torch._split.outputs.inner_outputs import GradientTap
 from seqsync.torch._split.outputs.results import Results, Unpacked
 from seqsync.torch._split.outputs.route import OutputRoute
 from seqsync.torch._split.phases import CallState, Phase
+from seqsync.torch._split.sending import contents
+from seqsync.torch._split.sending.packing import SentLate, broadcast, pack
+from seqsync.torch._split.sending.snapshot import Edits
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers
 from seqsync.torch._split.state.present import Changes
 from seqsync.torch._split.state.turn_state import ArrayCopies, TurnState

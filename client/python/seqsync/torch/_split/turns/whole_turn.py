@@ -19,12 +19,12 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._core import streams
-from seqsync.torch._models.sending.packing import broadcast, pack
 from seqsync.torch._split import phases
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.outputs.caches import UnaskedCache
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.prediction.planner import TurnPlan
+from seqsync.torch._split.sending.packing import broadcast, pack
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers
 from seqsync.torch._split.turns import other_draws, threads
 from seqsync.torch._split.turns.forward import ForwardPass

@@ -15,8 +15,8 @@ from torch import Tensor
 
 from seqsync import _patches
 from seqsync.errors import warn
-from seqsync.torch._models.sending import contents
-from seqsync.torch._models.sending.snapshot import Edits, StateSnapshot, View
+from seqsync.torch._split.sending import contents
+from seqsync.torch._split.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._split.state.large import sizes
 from seqsync.torch._split.state.large.chunks import Chunk, chunks_of
 from seqsync.torch._split.state.reach import SENT_BYTES, Place, Reach, shown

@@ -12,8 +12,8 @@ import numpy as np
 from torch import Tensor, nn
 
 from seqsync.torch._core.containers import SCALARS, has_dict
-from seqsync.torch._models.sending import contents, objects
-from seqsync.torch._models.sending.values import CONTAINERS, is_scalar
+from seqsync.torch._split.sending import contents, objects
+from seqsync.torch._split.sending.values import CONTAINERS, is_scalar
 
 MUTABLE = list, dict, set, deque
 _SMALL_ENTRIES = 128  # at all levels of a container

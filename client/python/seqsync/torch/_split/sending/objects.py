@@ -20,7 +20,7 @@ from torch import nn
 
 from seqsync import _packages
 from seqsync.torch._core import containers
-from seqsync.torch._models.sending.values import CONTAINERS
+from seqsync.torch._split.sending.values import CONTAINERS
 
 _OF_EVERY_MODULE = frozenset(vars(nn.Module())) - {"training"}
 

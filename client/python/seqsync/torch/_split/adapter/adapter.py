@@ -26,13 +26,13 @@ from seqsync.torch._models.call.hooks import count_hooks
 from seqsync.torch._models.explain.report import Report
 from seqsync.torch._models.layers.module_tree import has_stack
 from seqsync.torch._models.memory_options import MemoryOptions
-from seqsync.torch._models.sending import own_device
-from seqsync.torch._models.turn import error_notes, wrappers
-from seqsync.torch._models.turn.error_notes import FailedTurn
 from seqsync.torch._models.verification.comparison import Comparison
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, turn_options
+from seqsync.torch._split.adapter import error_notes, wrappers
+from seqsync.torch._split.adapter.error_notes import FailedTurn
+from seqsync.torch._split.sending import own_device
 from seqsync.torch._transport.group import Group
 
 

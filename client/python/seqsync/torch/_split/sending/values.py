@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._core.containers import SCALARS
-from seqsync.torch._models.sending.packing import SentLate, can_send, is_dense
+from seqsync.torch._split.sending.packing import SentLate, can_send, is_dense
 
 CONTAINERS = list, tuple, dict, set, frozenset, deque
 _COPIED = frozenset({list, dict, set, deque, OrderedDict, defaultdict, Counter})

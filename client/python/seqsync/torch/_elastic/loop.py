@@ -26,9 +26,9 @@ from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._core.context import Context, check_no_process_group
 from seqsync.torch._core.jobs import OUTSIDE
+from seqsync.torch._elastic import replica
+from seqsync.torch._elastic.state import Stateful, TrainingState
 from seqsync.torch._models.adapter import Adapter
-from seqsync.torch._modes.elastic import replica
-from seqsync.torch._modes.elastic.state import Stateful, TrainingState
 
 T = TypeVar("T")
 

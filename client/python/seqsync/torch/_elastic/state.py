@@ -30,8 +30,8 @@ from seqsync.errors import Error, UnsupportedError
 from seqsync.torch import _released
 from seqsync.torch._core import streams
 from seqsync.torch._core.runtime import History, Runtime
+from seqsync.torch._elastic import replica
 from seqsync.torch._internals.compat import buffers_of, tree_leaves, tree_map_only
-from seqsync.torch._modes.elastic import replica
 from seqsync.torch._plan.mask import Mask
 from seqsync.torch._plan.shapes import Layer
 from seqsync.torch._transport.parts import have_equal_bits

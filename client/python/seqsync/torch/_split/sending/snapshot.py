@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 
 from seqsync.torch._core.consistency.descriptions import describe
 from seqsync.torch._core.structure import leaves_of
-from seqsync.torch._models.sending import contents
+from seqsync.torch._split.sending import contents
 from seqsync.torch._transport.group import Group
 
 View = dict[str, Any]  # contents by path; where it has none, those of the snapshot count

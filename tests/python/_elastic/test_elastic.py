@@ -29,8 +29,8 @@ import seqsync
 import seqsync.torch
 from seqsync._launching import launch
 from seqsync.torch import Context, Elastic, Mask
-from seqsync.torch._modes.elastic import loop as _elastic
-from seqsync.torch._modes.elastic import replica
+from seqsync.torch._elastic import loop as _elastic
+from seqsync.torch._elastic import replica
 
 EXAMPLE = Path(__file__).parents[3] / "client" / "python" / "examples" / "elastic.py"
 STEPS = 7
