@@ -27,8 +27,8 @@ from seqsync.torch._core.consistency import replicas
 from seqsync.torch._core.context import Context, checked_sizes
 from seqsync.torch._core.gpu import unlike_gpus
 from seqsync.torch._core.jobs import ZIGZAG_SEQUENCES
+from seqsync.torch._core.options import DEFAULT_OPTIONS, CallOptions
 from seqsync.torch._core.readings import Readings
-from seqsync.torch._core.runtime import NO_TURN, TurnOptions
 from seqsync.torch._core.step import Step
 from seqsync.torch._internals import compat
 from seqsync.torch._plan.mask import Mask, is_window
@@ -52,9 +52,9 @@ class Call:
     Its autograd graph refers to it, so it must hold no tensor of that graph.
     """
 
-    def __init__(self, context: Context, turn: TurnOptions = NO_TURN) -> None:
+    def __init__(self, context: Context, options: CallOptions = DEFAULT_OPTIONS) -> None:
         self.context = context
-        self.turn = turn
+        self.options = options
         self.runtime = context.runtime
         self.group = self.runtime.group
         self.in_forward = True
@@ -145,7 +145,7 @@ class Call:
         with torch.inference_mode(False), torch.set_grad_enabled(self._grad_enabled):
             if not self._steps:
                 lengths = checked_sizes("lengths", lengths, 1)
-                runtime.prepare(turn=self.turn)
+                runtime.prepare(checks=self.options.weights)
             batch = runtime.jobs.describe(list(lengths), list(masks), [0] * len(masks), placement)
             step = runtime.plan_step(batch) if self._steps else runtime.begin_step(batch)
         step.state.call_ref = weakref.ref(self)

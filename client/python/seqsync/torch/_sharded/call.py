@@ -26,7 +26,8 @@ from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError, may_be_from_unequal_calls, warn
 from seqsync.torch._core.call import Call
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.runtime import NO_TURN, Runtime, TurnOptions
+from seqsync.torch._core.options import DEFAULT_OPTIONS, CallOptions
+from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat
 from seqsync.torch._plan.runs import Runs
 from seqsync.torch._plan.tables import Tables
@@ -72,19 +73,20 @@ class NeedsPadding(BaseException):
 
 
 class RunningTurn(NamedTuple):
-    """Describes a pass under SEQSYNC_SPLIT, in which the ranks compute the call of one of them."""
+    """Describes a pass under SEQSYNC_SPLIT, in which the ranks compute the call of one of them.
 
-    module: torch.nn.Module  # that the script has called
-    line: str  # of that call, since the pass may run on another thread
+    No argument could take it to the adapter, since the script's hooks lie in between. The lower
+    layers read `call.options`, and need the rest only for code that runs outside a call.
+    """
+
+    runtime: Runtime  # of the called model
+    options: CallOptions
+    line: str  # of the script's call, since the pass may run on another thread
     is_split: bool  # or else it is the pass of the short calls, which run whole
-    needs_padding: bool  # the script may read the outputs at padded positions
-    needs_plain_masks: bool  # of dropout, since an unsplit pass may have to repeat this one
-    may_observe_logits: bool  # the model may ask for their gradient after it has used them
-    runtime: Runtime  # of the called model, for which alone the options hold
-    options: TurnOptions
     weights: Sequence[Tensor]  # all that the call can reach
     stop: Callable[[str], None]  # raises if the call can begin again without turns, for this cause
-    is_discarded: bool = False  # it is a backward pass with zeros, which only runs the hooks
+    only_measures: bool  # The script gets no result of it.
+    is_discarded: bool  # It is a backward pass with zeros, which only runs the hooks.
 
 
 class _Export(NamedTuple):
@@ -110,15 +112,19 @@ class _Running(threading.local):
 running = _Running()
 
 
-def turn_options(runtime: Runtime) -> TurnOptions:
+def options_for(runtime: Runtime) -> CallOptions:
+    """Returns the options of a call that this thread begins now, of the model with `runtime`."""
     turn = running.turn
-    return turn.options if turn and turn.runtime is runtime else NO_TURN
+    if turn is None:
+        return DEFAULT_OPTIONS
+    return turn.options if turn.runtime is runtime else turn.options.for_another_model()
 
 
-def with_turn_options(options: TurnOptions) -> contextlib.AbstractContextManager[None]:
-    """No argument could take them to the adapter, since the script's hooks lie in between."""
-    assert running.turn
-    return patched(running, "turn", running.turn._replace(options=options))
+def with_options(**changes: Any) -> contextlib.AbstractContextManager[None]:
+    """Changes some options of the running turn, for the calls that begin inside the block."""
+    turn = running.turn
+    assert turn
+    return patched(running, "turn", turn._replace(options=turn.options._replace(**changes)))
 
 
 class SplitCall(Call):
@@ -130,8 +136,8 @@ class SplitCall(Call):
     backward_log: Any = None  # an `OperandLog`, unless the call is in a turn, which has its own
     has_read_shards = False  # with `local_part`, so that the ranks' values are meant to differ
 
-    def __init__(self, context: Context) -> None:
-        super().__init__(context, turn_options(context.runtime))
+    def __init__(self, context: Context, options: CallOptions = DEFAULT_OPTIONS) -> None:
+        super().__init__(context, options)
         self.operator = ""  # the name of the latest one, for messages
         self.operators = 0  # on sharded tensors, without queries of their shapes
         self.flops: Counter[str] = Counter()  # "split" and "unsplit"

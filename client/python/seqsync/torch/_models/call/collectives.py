@@ -51,7 +51,7 @@ def refuse_sums() -> None:
 
 def _notify(name: str, arguments: tuple[object, ...]) -> None:
     call = running.call
-    if call and not running.turn and _counts_each_rank(name, arguments):
+    if call and not call.options.may_sum_over_ranks and _counts_each_rank(name, arguments):
         _refuse_in(call, arguments)
     for notice in _notices:
         notice(arguments)

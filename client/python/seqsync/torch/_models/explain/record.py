@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from seqsync.errors import warn
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.gpu.idle_gpu import IdleProbes
+from seqsync.torch._core.options import CallOptions
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.call.checks import CallChecks
 from seqsync.torch._models.explain.counts import Counts, counting
@@ -37,7 +38,7 @@ from seqsync.torch._models.explain.report import (
     how_to_explain,
 )
 from seqsync.torch._models.layers.module_tree import LAYERS
-from seqsync.torch._sharded.call import MIN_TOKENS, OUTPUT, SplitCall, running
+from seqsync.torch._sharded.call import MIN_TOKENS, OUTPUT, SplitCall
 from seqsync.torch._sharded.kernels.run import OPERAND_OF
 from seqsync.torch._sharded.reporting.activations import Measurement
 from seqsync.torch._sharded.reporting.flops import imbalance
@@ -138,7 +139,7 @@ class StepRecord:
         if text := self._lost_time() or self._lost_memory():
             self.has_warned = True
             names = " and ".join(sorted({type(x).__name__ for x in self._called}))
-            warn(f"a training step of {names} {text}; {how_to_explain()}")
+            warn(f"a training step of {names} {text}; {how_to_explain(self._has_turns)}")
 
     def _lost_memory(self) -> str | None:
         """Returns a warning if this rank keeps far more activations than its share."""
@@ -190,10 +191,11 @@ class StepRecord:
         gathers = (Gather(*where, nbytes) for where, nbytes in self._gathers.most_common())
         return [x for x in gathers if _is_kernel(x.operator)]
 
-    def measurement(self, module: nn.Module, is_required: bool) -> Measurement | None:
+    def measurement(self, module: nn.Module, options: CallOptions) -> Measurement | None:
         """Returns a measurement for the activations of a call, if one is due."""
         self._of_latest_turn = None
-        self._has_turns |= running.turn is not None
+        self._has_turns |= options.is_of_variable
+        is_required = options.must_measure
         if not torch.is_grad_enabled():
             return Measurement(module) if is_required else None
         if not (self.is_measured_step or is_required) or compat.in_backward():
@@ -255,7 +257,7 @@ class StepRecord:
             self._give_up("hooks on saved tensors, such as those of save_on_cpu, hide them")
         elif self._activations:
             self._activations.add(footprint)
-            self._of_latest_turn = footprint if running.turn and running.turn.is_split else None
+            self._of_latest_turn = footprint if self._has_turns else None
         footprint.step = self._step
         return footprint
 
@@ -377,10 +379,10 @@ def _is_kernel(operator: str) -> bool:
 class RecordedCall(SplitCall):
     """A split call whose backward pass ends the step of `record`."""
 
-    def __init__(self, context: Context, record: StepRecord) -> None:
-        super().__init__(context)
+    def __init__(self, context: Context, options: CallOptions, record: StepRecord) -> None:
+        super().__init__(context, options)
         self.footprint: Footprint | None = None  # if it was measured
-        self.checks: CallChecks | None = None  # outside a turn
+        self.checks: CallChecks | None = None  # unless the caller checks it
         self._record = record
         self._may_train = torch.is_grad_enabled()
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from seqsync._messages import format_size as format_size
 from seqsync.torch._plan.workload import Speeds
-from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.reporting.flops import Imbalance
 
 _LISTED = 5  # the text names so many gathers and layers
@@ -216,9 +216,9 @@ class Report(_Figures):
         return lines
 
 
-def how_to_explain() -> str:
+def how_to_explain(is_of_variable: bool) -> str:
     """Returns the end of a warning. A script under the variable does not import seqsync."""
-    if running.turn:
+    if is_of_variable:
         return "with SEQSYNC_EXPLAIN=1, a report on the first step says why"
     return "seqsync.torch.explain(model) says why, right after such a step"
 

@@ -24,7 +24,7 @@ from seqsync.errors import has_warned, warn
 from seqsync.torch._internals import dynamo, private_names
 from seqsync.torch._models.explain.report import how_to_explain
 from seqsync.torch._models.layers.module_tree import is_stack
-from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
+from seqsync.torch._sharded.call import SplitCall, is_bypassed
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.operators import tensors_in
 from seqsync.torch._sharded.tensor import is_split
@@ -194,11 +194,13 @@ def _warn_if_partly_tiled(
         )
     else:
         return
+    is_of_variable = call.options.is_of_variable
     if _is_under_zero_3(layer):
         cause = "ZeRO-3's hooks"
-        if not running.turn:
+        if not is_of_variable:
             cause += "; call parallelize before deepspeed.initialize"
-    _warn_once(layer, f"{type(layer).__name__} {effect}, because of {cause}; {how_to_explain()}")
+    advice = how_to_explain(is_of_variable)
+    _warn_once(layer, f"{type(layer).__name__} {effect}, because of {cause}; {advice}")
 
 
 def _likely_cause(call: SplitCall, name: str) -> str:

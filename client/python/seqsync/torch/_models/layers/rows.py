@@ -139,7 +139,7 @@ def _run(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         arguments = each_tensor((args, kwargs), lambda x: full_tensor(_guarded(call, x)))
     if module not in _checked:
         _inside.update(inner for inner in module.modules() if inner is not module)
-    must_not_exchange = module not in _checked and _may_hide_own_experts(module)
+    must_not_exchange = module not in _checked and _may_hide_own_experts(call, module)
     if must_not_exchange:
         collectives.watch(_note_collective)
         _thread.exchanges = False
@@ -328,13 +328,13 @@ def _note_collective(arguments: tuple[Any, ...]) -> None:
         _thread.exchanges |= torch.distributed.ProcessGroup.unbox(arguments[boxed[0]]).size() > 1
 
 
-def _may_hide_own_experts(module: nn.Module) -> bool:
+def _may_hide_own_experts(call: SplitCall, module: nn.Module) -> bool:
     """Whether `parallelize` has made all its weights equal, without a word from the script.
 
     Under SEQSYNC_SPLIT, the script's own wrapper decides that, as in the plain run.
     """
     weights = list(module.parameters())
-    if running.turn or not weights or owners.has_sharded_weights(module):
+    if call.options.is_of_variable or not weights or owners.has_sharded_weights(module):
         return False
     return not any(hasattr(p, "device_mesh") or hasattr(p, "allreduce") for p in weights)
 

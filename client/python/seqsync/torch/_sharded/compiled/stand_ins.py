@@ -90,6 +90,7 @@ class _CallStandIn:
 
     def __init__(self, real: SplitCall, blocks: Callable[[int], PlacementStandIn]) -> None:
         self.group = _GroupStandIn(real.group.size)
+        self.options = real.options
         self.unlike_gpus = real.unlike_gpus
         self.vocabulary = real.vocabulary
         self.is_skipping = real.is_skipping

@@ -10,7 +10,6 @@ from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._sharded import moves
-from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.kernels.pattern import SUMMED, UNCHANGED, Declined, KernelCall
 from seqsync.torch._sharded.kernels.split import (
     KernelSplit,
@@ -57,7 +56,7 @@ def run_local(kernel: KernelCall, split: KernelSplit, /, **changes: object) -> A
     op = kernel.op
     has_dropout = bool(kernel.arguments.get("dropout_p"))
     device = kernel.first.tensor.device
-    if has_dropout and device.type == "cpu" and running.turn:  # other batches may run whole
+    if has_dropout and device.type == "cpu" and op.call.options.keeps_cpu_stream:
         raise Declined("its dropout must leave the CPU's random stream as the plain run does")
     arguments = dict(changes)
     for name, operand in kernel.operands.items():

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._internals import compat
-from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.logits import head, sizes
 from seqsync.torch._sharded.logits.formula import Formula, side_by_side
 from seqsync.torch._sharded.logits.head import Head, head_of
@@ -82,9 +82,9 @@ def write(op: Op, x: Sharded) -> Any:
 
 def _may_combine(op: Op, values: Sequence[Any]) -> bool:
     """Returns whether all `values` are deferred logits of a turn, whose gradient nobody awaits."""
-    if not (running.turn and isinstance(op.call, SplitCall)) or op.call.ranks_may_differ:
+    if not isinstance(op.call, SplitCall) or op.call.ranks_may_differ:
         return False
-    if running.turn.may_observe_logits or compat.in_checkpoint():
+    if not op.call.options.may_combine_logits or compat.in_checkpoint():
         return False
     for x in values:
         if not (is_split(x) and x.head):

@@ -24,7 +24,7 @@ from torch.nn import functional as F
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
-from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.logits import head_chunks, sizes
 from seqsync.torch._sharded.logits.copies import WeightCopies
 from seqsync.torch._sharded.logits.formula import Formula, Transform
@@ -100,14 +100,15 @@ class Head(NamedTuple):
         if not torch.is_grad_enabled():
             return self.detached()
         operands = self.tensors()
-        if not running.turn:  # whose chunks must go on sharing their weights
+        has_own_head = not self.hidden.call.options.has_one_reader
+        if has_own_head:  # The chunks of the other heads must go on sharing their weights.
             operands = [x.view_as(x) for x in operands]  # a hook on these misses earlier uses
         first = [x.requires_grad for x in operands].index(True)
         operands[first] = identity(operands[first].view_as(operands[first]))
         rows, *weights = operands
         head = self._replace(hidden=with_local(self.hidden, rows), weights=tuple(weights))
         result = deferred_logits(head, lambda logits: logits)
-        result.has_own_head = not running.turn
+        result.has_own_head = has_own_head
         return result
 
     def moved(self, axes: Axes, placement: Placement) -> Sharded:
@@ -188,14 +189,14 @@ def _is_worth_deferring(op: Op, x: Tensor, weight: Tensor) -> bool:
     is_chunk = copies is not None and max(rows, width) < op.call.first_tokens
     if copies and is_chunk and copies.add_rows(weight, rows) * _LOSS_COPIES >= width:
         return rows * classes * x.itemsize > SMALL_BYTES
-    shards = 1 if running.turn else op.call.group.size  # a turn's owner gets all logits
+    shards = 1 if op.call.options.has_one_reader else op.call.group.size
     return rows >= width * shards and rows * classes * x.itemsize > SMALL_BYTES
 
 
 def _shared_copies(call: SplitCall, weight: Tensor) -> WeightCopies | None:
     """Returns the copies that the chunks of a head share, if `weight` is of a head in a turn."""
     is_rehearsal = not isinstance(call, SplitCall)
-    if is_rehearsal or not running.turn or len(weight) < sizes.VOCABULARY:
+    if is_rehearsal or not call.options.has_one_reader or len(weight) < sizes.VOCABULARY:
         return None
     return call.memo(WeightCopies, WeightCopies)
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from seqsync.torch._core import streams
-from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import SplitTensor, from_local, is_split, to_local
@@ -67,7 +67,7 @@ def dropout(op: Op) -> object:
 def _is_drawn_whole(call: SplitCall, x: Tensor) -> bool:
     if call.unlike_gpus and x.numel() > call.unlike_gpus.elements:
         return False
-    return x.numel() <= DRAWN_MAX or bool(running.turn and running.turn.needs_plain_masks)
+    return x.numel() <= DRAWN_MAX or call.options.needs_plain_masks
 
 
 def _own_rows(mask: Tensor, x: SplitTensor) -> Tensor:

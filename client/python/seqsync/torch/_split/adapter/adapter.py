@@ -29,7 +29,7 @@ from seqsync.torch._models.memory_options import MemoryOptions
 from seqsync.torch._models.verification.comparison import Comparison
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
 from seqsync.torch._sharded import operand_log
-from seqsync.torch._sharded.call import running, turn_options
+from seqsync.torch._sharded.call import running
 from seqsync.torch._split.adapter import error_notes, wrappers
 from seqsync.torch._split.adapter.error_notes import FailedTurn
 from seqsync.torch._split.sending import own_device
@@ -66,7 +66,7 @@ def naming_owner(group: Group, owner: int) -> Iterator[None]:
             )
         error_notes.replace(error, note)
         if turn := running.turn:
-            error_notes.set_turn(error, FailedTurn(rank, id(turn.module), turn.is_split))
+            error_notes.set_turn(error, FailedTurn(rank, id(turn.options.called), turn.is_split))
         raise
 
 
@@ -106,8 +106,9 @@ class TurnAdapter(Adapter):
             return (yield args, kwargs)  # a call inside this one may still take turns
         return (yield from super().run(module, args, kwargs))
 
-    def is_asked_for(self, module: nn.Module) -> bool:
-        return running.turn is not None and running.turn.module is module
+    def _print_first_step(self) -> None:
+        with patched(running, "turn", None):  # or another rank's turn would drop the text
+            super()._print_first_step()
 
     def verify(self, model: nn.Module, step: Callable[[], Tensor]) -> str:
         with (
@@ -154,10 +155,11 @@ class TurnAdapter(Adapter):
         self.context.runtime.backward.gradients.is_idle = is_idle
 
     def _warn_of_other_masks(self) -> None:
-        will_run_whole = running.turn is not None and running.turn.needs_plain_masks
-        runtime = self.context.runtime
-        dropout = runtime.dropout
-        if dropout.has_other_masks and not (will_run_whole or turn_options(runtime).only_measures):
+        turn = running.turn
+        assert turn
+        will_run_whole = turn.options.needs_plain_masks
+        dropout = self.context.runtime.dropout
+        if dropout.has_other_masks and not (will_run_whole or turn.only_measures):
             warn(
                 f"{type(self.context.module).__name__} has {dropout.cause}, whose masks a split "
                 "call draws in its own way, from the same distribution. On a GPU, that also moves "

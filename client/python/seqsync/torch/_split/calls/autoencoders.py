@@ -25,7 +25,7 @@ from seqsync.torch._models.call.unsplit_call import has_graph
 from seqsync.torch._models.explain.record import RecordedCall
 from seqsync.torch._models.layers.module_tree import is_trainable
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
-from seqsync.torch._sharded.call import is_bypassed, running, turn_options, with_turn_options
+from seqsync.torch._sharded.call import is_bypassed, running, with_options
 from seqsync.torch._sharded.tensor import from_local, to_local
 from seqsync.torch._split.calls import joining_facts
 from seqsync.torch._split.calls.joining_facts import thread
@@ -87,8 +87,7 @@ def offer(vae: nn.Module, part: nn.Module, method: Method, args: Args, kwargs: K
         assert model.adapter
         clip = _describe(module, is_decoder, inputs)
         is_split = not model.adapter.suspended  # or it runs whole, beside the turns of others
-        options = turn_options(model.runtime)._replace(must_measure=clip not in clips)
-        with with_turn_options(options):
+        with with_options(must_measure=clip not in clips):
             result = wrap.run(adapter.enter, module, run_without_graph, **inputs)
         call = model.adapter.latest
         if is_split and isinstance(call, RecordedCall) and call.footprint:

@@ -12,12 +12,12 @@ from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
-from seqsync.torch._core.runtime import TurnOptions
+from seqsync.torch._core.options import WeightChecks
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.explain.record import RecordedCall
 from seqsync.torch._sharded import operand_log
-from seqsync.torch._sharded.call import refuse, with_turn_options
+from seqsync.torch._sharded.call import refuse, with_options
 from seqsync.torch._sharded.interop import new_memory
 from seqsync.torch._sharded.operand_check import Operands
 from seqsync.torch._sharded.operand_log import OperandLog
@@ -166,16 +166,17 @@ class ForwardPass:
         trains_on_gpu = request.has_gradients and device.type == "cuda"
         if learning and trains_on_gpu and (is_measured or adapter.record.is_measured_step):
             turn.peak = peak.PeakCheck(adapter.record, device, learning.limits, shape.sizes)
-        options = TurnOptions(
+        weights = WeightChecks(
             unused=request.weights.unused,
-            are_weights_compared=request.weights.are_compared,
-            turns=turn.group.size,
-            must_compare_weights=request.hints.may_have_own_weights,
-            must_measure=is_measured,
-            only_measures=request.options.only_measures,
-            received={id(x): (i, compat.write_count(x)) for i, x in enumerate(arguments.tensors)},
+            are_done=request.weights.are_compared,
+            steps=turn.group.size,
+            are_forced=request.hints.may_have_own_weights,
         )
-        with with_turn_options(options), new_memory.zeroed(bool(request.runtime.tile_tokens)):
+        received = {id(x): (i, compat.write_count(x)) for i, x in enumerate(arguments.tensors)}
+        with (
+            with_options(weights=weights, received=received, must_measure=is_measured),
+            new_memory.zeroed(bool(request.runtime.tile_tokens)),
+        ):
             value = request.method(inputs)
         call = adapter.latest
         if call is None or call is earlier():  # The model has made no split call.

@@ -17,7 +17,8 @@ from torch import Tensor, nn
 from seqsync._patching import patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.gpu.cudnn_plans import Choices
-from seqsync.torch._core.runtime import History, TurnOptions
+from seqsync.torch._core.options import CallOptions, WeightChecks
+from seqsync.torch._core.runtime import History
 from seqsync.torch._internals import compat
 from seqsync.torch._models.call.hooks import count_hooks
 from seqsync.torch._sharded.call import RunningTurn
@@ -176,16 +177,13 @@ class Turn:
         model = self.model
         is_forward = phase is Phase.FORWARD
         description = RunningTurn(
-            module=request.module,
+            runtime=request.runtime,
+            options=self._options(),
             line=model.line,
             is_split=self.is_split,
-            needs_padding=request.options.needs_padding,
-            needs_plain_masks=request.needs_plain_masks,
-            may_observe_logits=request.hints.may_observe_logits,
-            runtime=request.runtime,
-            options=TurnOptions(unused=request.weights.unused),
             weights=request.weights.all,
             stop=writes.stop,
+            only_measures=request.options.only_measures,
             is_discarded=is_discarded,
         )
         self._put_weights_in_place()
@@ -216,6 +214,22 @@ class Turn:
                 stack.enter_context(request.options.fsdp1_call.running(self, is_forward))
             stack.enter_context(compat.outside_ddp())
             yield
+
+    def _options(self) -> CallOptions:
+        """Returns what the lower layers may do in a pass. forward.py adds what it finds later."""
+        request = self.request
+        return CallOptions(
+            weights=WeightChecks(unused=request.weights.unused),
+            is_of_variable=True,
+            called=request.module,
+            checks_itself=False,
+            may_sum_over_ranks=True,
+            needs_plain_masks=request.needs_plain_masks,
+            keeps_cpu_stream=True,
+            has_one_reader=True,
+            needs_padding=request.options.needs_padding,
+            may_combine_logits=not request.hints.may_observe_logits,
+        )
 
     def _put_weights_in_place(self) -> None:
         self.request.frozen.borrow(self.owner)

@@ -1,0 +1,51 @@
+"""Tells the lower layers what one call of a model may do.
+
+The defaults hold after `parallelize`. SEQSYNC_SPLIT fills the record once for each pass of a turn
+(`_split/turns/turn.py`). The adapter hands it to the call, whose rules read `call.options`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Set
+from typing import NamedTuple
+
+from torch import nn
+
+
+class WeightChecks(NamedTuple):
+    """Says which weights the ranks compare before a call, and when."""
+
+    unused: Set[int] = frozenset()  # the ids of those that the call cannot reach
+    are_done: bool = False  # by an earlier turn of the call, and no weight has changed since
+    steps: int = 1  # that have the same weights, of which the first compares for all
+    are_forced: bool = False  # whatever the number of the step
+
+
+class CallOptions(NamedTuple):
+    weights: WeightChecks = WeightChecks()
+    is_of_variable: bool = False  # The script wraps the model itself, and does not import seqsync.
+
+    # The inputs
+    # One rank has sent the arguments of this module to all, and will send its outputs' gradients.
+    called: nn.Module | None = None
+    # The position and the write count of each of those tensors, by its id
+    received: Mapping[int, tuple[int, int]] = {}
+
+    # The computation
+    checks_itself: bool = True  # or else the caller compares the ranks' operands and gradients
+    may_sum_over_ranks: bool = False  # The caller deals with the model's own collectives.
+    needs_plain_masks: bool = False  # of dropout, since an unsplit pass may have to repeat this one
+    keeps_cpu_stream: bool = False  # since other batches may run whole, and draw from that stream
+    must_measure: bool = False  # its activations, whatever the number of the step
+
+    # The outputs
+    has_one_reader: bool = False  # One rank gets all outputs, and computes the loss.
+    needs_padding: bool | None = None  # in the outputs; None if only a trainer's step can tell
+    may_combine_logits: bool = False  # The model asks for no gradient of logits that it has used.
+
+    def for_another_model(self) -> CallOptions:
+        """Returns the options of a model that the called one uses, and that is split by itself."""
+        return self._replace(weights=WeightChecks(), received={}, must_measure=False)
+
+
+DEFAULT_OPTIONS = CallOptions()
