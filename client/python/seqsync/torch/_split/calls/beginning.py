@@ -37,7 +37,7 @@ from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.sending.packing import Packed
 from seqsync.torch._split.state import frozen
 from seqsync.torch._split.turns import request
-from seqsync.torch._split.turns.relay import CallInTurns
+from seqsync.torch._split.turns.call import CallInTurns
 from seqsync.torch._split.waiting import holding, obstacles, signals
 from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
 
