@@ -38,6 +38,7 @@ from seqsync.torch._split.sending.packing import Packed
 from seqsync.torch._split.state import frozen
 from seqsync.torch._split.turns import request
 from seqsync.torch._split.turns.call import CallInTurns
+from seqsync.torch._split.turns.passes import Passes
 from seqsync.torch._split.waiting import holding, obstacles, signals
 from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
 
@@ -162,8 +163,8 @@ class Beginning:
         state.move_to(Phase.RELAY if is_relayed else Phase.REPLAY)
         sums_on_owner = any(x.needs_own_gradients or x.has_skipped_weights for x in summaries)
         number = retry.number if retry else model.meetings.next_number()
-        is_of_wrapper = self._call.is_of_wrapper
-        return CallInTurns(state, model, saved, plan, number, sums_on_owner, is_of_wrapper)
+        passes = Passes(state, model, saved, plan, number, sums_on_owner)
+        return CallInTurns(passes, self._call.is_of_wrapper)
 
     # Before the meeting
 
@@ -341,7 +342,7 @@ class Beginning:
             kind = fitting_facts.kind_of_call(model, module)
             learning = request.Learning(limits, kind, fitting_facts.position_of_call(model))
         trains_copies = self._has_gradients and not model.gathers
-        options = request.CallOptions(
+        options = request.CallDetails(
             offer=self._state.offer,
             needs_padding=not (step and step.reads_only_loss),
             runs_whole=runtime.group.rank in plan.whole,

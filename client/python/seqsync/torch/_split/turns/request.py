@@ -109,7 +109,7 @@ class Learning(NamedTuple):
         return nearest.is_beyond if is_auto else nearest.is_worth_measuring
 
 
-class CallOptions(NamedTuple):
+class CallDetails(NamedTuple):
     """Holds all that the turns need to know of a call, besides its arguments and its state."""
 
     offer: OfferTerms | None
@@ -198,7 +198,7 @@ class Request:
         method: Method,
         inputs: Inputs,
         arguments: Packed,
-        options: CallOptions,
+        options: CallDetails,
     ) -> None:
         if options.fsdp1_call:  # which replaces weights
             tree.forget()
