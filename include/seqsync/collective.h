@@ -176,8 +176,8 @@ int seqsync_coded_sum_begin(struct seqsync_session *session, const struct seqsyn
 
 /*
  * Returns 0 if this job can have encoded sums. Not collective, and the job goes on after an error.
- * VERSION: the daemon is too old. INVALID: the job has more nodes than direct-nodes in
- * seqsync.conf(5) allows, which is 16 by default.
+ * INVALID: the job has more nodes than direct-nodes in seqsync.conf(5) allows, which is 16 by
+ * default.
  */
 int seqsync_coded_sum_check(struct seqsync_session *session);
 

@@ -44,7 +44,7 @@ int seqsync_step_announce(struct seqsync_session *session, const struct seqsync_
  * splitting is predicted to save 5 % of the time.
  *
  * Not collective, and independent of steps: equal arguments give equal groups on all ranks.
- * VERSION if the daemon is too old; INVALID, NO_MEMORY, TIMEOUT, DAEMON_LOST.
+ * Errors: INVALID, NO_MEMORY, TIMEOUT, DAEMON_LOST.
  */
 int seqsync_calls_plan(struct seqsync_session *session, const struct seqsync_call_cost *costs,
                        const struct seqsync_call_rates *rates, struct seqsync_call_group *ret);

@@ -1,5 +1,5 @@
-# Programs and files from earlier releases keep working. These tests load the libraries into
-# programs that they compile themselves, which does not work with instrumented libraries.
+# Programs of 0.10 or later, and the files of every release, keep working. These tests load the libraries
+# into programs that they compile themselves, which does not work with instrumented libraries.
 if(SEQSYNC_SANITIZE)
     message(STATUS "Tests with the label compat are not part of sanitizer builds")
     return()

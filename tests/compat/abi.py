@@ -10,6 +10,9 @@ To store the description of a release, run this with that commit's headers and l
     tests/compat/abi.py describe include build/release/client/*/libseqsync*.so |
         gzip -9n >tests/compat/data/COMMIT.abi.gz
 
+The description of 35152cdd leaves out seqsync_session_options_init. No program calls that export,
+because the release's header maps the name to an inline function.
+
 Release builds have no type information, and most public enums appear in no signature. So the
 description is of a probe: a shared object, compiled with -g from the public headers, that has one
 variable for each public struct and enum and one for each exported function. The name of a

@@ -1,31 +1,30 @@
 #!/bin/bash
-# Tests that programs and files from the first release work with a build.
+# Tests that the programs of release 0.10.0, and the stored files of earlier releases, work with a build.
 #
-#   run.sh worker BUILD_DIR       a worker compiled against the release's headers, on two nodes
-#   run.sh checkpoint BUILD_DIR   the trainer resumes the release's checkpoint
-#   run.sh config BUILD_DIR       the daemon loads the release's configuration and key files
-#   run.sh library BUILD_DIR      the daemon serves the oldest supported libseqsync, built from git
+#   run.sh worker BUILD_DIR       a worker compiled against the headers of 0.10.0, on two nodes
+#   run.sh library BUILD_DIR      the library and the workers of 0.10.0, built from git
+#   run.sh checkpoint BUILD_DIR   the trainer resumes the releases' checkpoints
+#   run.sh config BUILD_DIR       the daemon loads the releases' configuration and key files
 #   run.sh kernel BUILD_DIR       jobs run on a kernel with 64 KiB pages and without pidfd_open
-#   run.sh regenerate BUILD_DIR   rewrites the release's files in data/, from a build of it:
+#   run.sh store BUILD_DIR COMMIT writes a release's files to data/, from a build of it:
 #
-#     git worktree add ../first 55742d4
-#     (cd ../first && cmake --preset release -DSEQSYNC_TESTS=OFF && cmake --build --preset release)
-#     tests/compat/run.sh regenerate ../first/build/release
+#     git worktree add ../release COMMIT
+#     (cd ../release && cmake --preset release -DSEQSYNC_TESTS=OFF && cmake --build --preset release)
+#     tests/compat/run.sh store ../release/build/release COMMIT
 #
-# The key in data/ was made for this test and protects nothing.
+# The keys in data/ were made for this test and protect nothing.
 set -euo pipefail
 
-release=55742d4
-oldest_library=1e7d4ab # Moves only if WIRE_WORKER_PROTOCOL is raised.
+oldest_supported=35152cdd    # 0.10.0, for programs and libraries
+stored_by=(55742d4 35152cdd) # 0.1.0 and 0.10.0
 here=$(cd "$(dirname "$0")" && pwd)
-data=$here/data/$release
 
 fail() {
     printf 'FAILED: %s\n' "$1" >&2
     exit 1
 }
 
-[ $# -eq 2 ] || fail "usage: run.sh worker|checkpoint|config|library|kernel|regenerate BUILD_DIR"
+[ $# -ge 2 ] || fail "usage: run.sh worker|library|checkpoint|config|kernel|store BUILD_DIR [COMMIT]"
 build=$(cd "$2" && pwd)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -38,13 +37,11 @@ extract_from() {
     git -C "$here/../.." archive "$@" | tar -xm -C "$work"
 }
 
-extract() { extract_from "$release" "$1"; }
-
 on_two_nodes() { "$build/client/ctl/seqctl" run --nodes 2 --prefix never "$@"; }
 
 test_worker() {
     local current grown
-    extract include
+    extract_from "$oldest_supported" include
     gcc -O1 -I"$work/include" -o "$work/worker" "$here/worker.c" -L"$build/client/lib" \
         -L"$build/client/attention" -lseqsync-attention -lseqsync -lm
     current=$(on_two_nodes --workers 4 -- "$work/worker")
@@ -67,6 +64,7 @@ train() {
 }
 
 test_checkpoint() {
+    local data=$here/data/$1
     train --resume "$data.checkpoint"
     # Restored steps have no time, so a run that started from step 0 fails although its losses match.
     jq -e '.step_seconds | map(. == null) == [range(20) | . < 10]' "$work/summary.json" ||
@@ -80,22 +78,22 @@ test_checkpoint() {
 
 # --check-config opens no sockets. With several members, it checks the secret key against the public one.
 test_config() {
-    local conf=$work/deploy/conf/seqsync.conf
-    extract deploy/conf/seqsync.conf
+    local conf=$work/deploy/conf/seqsync.conf data=$here/data/$1
+    extract_from "$1" deploy/conf/seqsync.conf
     "$SEQSYNCD" --check-config --config "$conf"
 
     # The shipped file has only comments. Enable every setting in it, with its default or its example.
     install -m 600 "$data.key" "$work/key"
     sed -E -e 's/^#([a-z-]+ =)/\1/' -e 's/^# for example: //' \
         -e "s,^secret-key-file =,& $work/key," -e "s,= (ipc://)?/(run|var/lib)/seqsync,= \1$work," \
-        -e "s,^worker-user =,& $(id -un)," -e "s,^(worker|admin)-group =,& $(id -gn)," \
+        -e "s,^worker-user =,& $(id -un)," -e "s,^((worker|admin)-group =).*,\1 $(id -gn)," \
         -e '/^member =/d' "$conf" >"$work/all.conf"
     printf '[peers]\nmember = node-a ipc://%s %s\nmember = node-b ipc://%s %s\n' "$work/a" "$(cat "$data.key.pub")" \
-        "$work/b" "$("$SEQSYNCD" --genkey "$work/b.key")" >>"$work/all.conf"
+        "$work/b" "$("$SEQSYNCD" --genkey "$work/$1.key")" >>"$work/all.conf"
     "$SEQSYNCD" --check-config --config "$work/all.conf" | grep 'node-a, 2 members, with keys'
 }
 
-# These are run in $work, on the sources of $oldest_library.
+# These are run in $work, on the sources of $oldest_supported.
 compile_old() { gcc -std=gnu11 -D_GNU_SOURCE -fPIC -w -I. -Iinclude "$@"; }
 
 link_old() {
@@ -125,10 +123,10 @@ expect() { [ "$(grep -c -- "$2" out)" -eq "$1" ] || fail "expected $1 lines with
 
 test_library() {
     local name current number remedy
-    # Only the current library prints this, and only if the daemon agreed to its features.
-    local negotiated='seqsyncd [0-9.]*; worker protocol [0-9]*, features 0x[1-9a-f]'
-    extract_from "$oldest_library" include proto client/lib tests/integration
+    extract_from "$oldest_supported" include proto client/lib tests/integration
     cd "$work"
+    # With this name, each rank's debug line tells which library it has loaded.
+    sed -i 's/\(define SEQSYNC_VERSION_STRING\).*/\1 "released"/' include/seqsync/version.h
     protoc-c --c_out=proto -Iproto worker.proto peer.proto admin.proto
     compile_old -r -o proto.o proto/*.c
     compile_old -c client/lib/*.c client/lib/intranode/*.c
@@ -140,13 +138,16 @@ test_library() {
     compile_old -o worker "$here/worker.c" old/libseqsync.so.0 -Wl,--allow-shlib-undefined \
         -L"$build/client/attention" -lseqsync-attention -lm
 
-    # Attention and gradients against their definitions, with old ranks only and with both kinds.
+    # Attention and gradients against their definitions, with the old library, the current one, and both.
     mixed '*' -n 2 -w 4 -- ./worker
     expect 4 passed
-    expect 0 'worker protocol'
+    expect 4 'libseqsync released'
+    mixed none -n 2 -w 4 -- ./worker
+    expect 4 passed
+    expect 0 'libseqsync released'
     mixed '[03]' -n 2 -w 4 -- ./worker
     expect 4 passed
-    expect 2 "$negotiated"
+    expect 2 'libseqsync released'
 
     # The other layouts of plans and shared memory: Ulysses, passed queries, K/V staging slots,
     # buckets, collectives and halos. On one node, ranks also write to each other's memory.
@@ -158,6 +159,14 @@ test_library() {
     mixed 1 -w 3 -- ./bucket_worker small 4
     mixed '[03]' -n 2 -w 4 -- ./group_worker brief shared 0011
     mixed '[03]' -n 2 -w 4 -- ./layer_worker halo 2
+
+    # The same library with only the feature bits of 0.9.
+    sed -i -E 's/(hello.features =).*/\1 0xff;/' client/lib/session.c
+    compile_old -c client/lib/session.c
+    link_old before
+    ! on_two_nodes -w 2 -- env LD_LIBRARY_PATH="$work/before" ./bucket_worker types 1 >out 2>&1 ||
+        fail "a library of 0.9 was served"
+    grep "VERSION: .*needs libseqsync 0.10 or later.*upgrade the job's libseqsync" out || fail "$(cat out)"
 
     # The same library with a lower and a higher protocol number.
     current=$(SEQSYNC_ADMIN=ipc://$work/none "$build/client/ctl/seqctl" version --json | jq .worker_protocol)
@@ -188,9 +197,8 @@ test_kernel() {
     expect 3 'failed WORKER_LOST'
 }
 
-regenerate() {
-    extract include
-    "$here/abi.py" describe "$work/include" "$build"/client/*/libseqsync*.so | gzip -9n >"$data.abi.gz"
+store() {
+    local data=$here/data/$1
     train --stop-after 10 --save "$data.checkpoint"
     train
     jq '{samples, distributed_loss}' "$work/summary.json" >"$data.losses.json"
@@ -199,7 +207,8 @@ regenerate() {
 }
 
 case $1 in
-worker | checkpoint | config | library | kernel) "test_$1" ;;
-regenerate) regenerate ;;
+worker | library | kernel) "test_$1" ;;
+checkpoint | config) for release in "${stored_by[@]}"; do "test_$1" "$release"; done ;;
+store) store "$3" ;;
 *) fail "there is no test $1" ;;
 esac

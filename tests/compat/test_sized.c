@@ -8,7 +8,7 @@
 #include <cmocka.h>
 #include <seqsync/plan.h>
 
-#define FIRST 48 /* sizeof(struct seqsync_attestation) in the first release */
+#define FIRST 48 /* sizeof(struct seqsync_attestation) in release 0.10 */
 
 static char why[256];
 

@@ -1,5 +1,5 @@
 /*
- * A worker that uses only the API of the first release; run.sh compiles it against that release's
+ * A worker that uses only the API of release 0.10.0; run.sh compiles it against that release's
  * headers. It runs causal attention and a gradient all-reduce and checks the results in double
  * precision. Each struct ends at an inaccessible page, so a library that overruns one crashes.
  */

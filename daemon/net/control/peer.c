@@ -255,7 +255,8 @@ static bool hello_fits(const struct peer *peer, const Seqsync__Peer__Hello *hell
     const struct peer_port_config *config = &peer->port->config;
     if (hello->protocol != WIRE_PROTOCOL) {
         snprintf(ret_text, PEER_PORT_TEXT_MAX,
-                 "it speaks protocol %u (version %.32s), this node %u (version %s)",
+                 "it speaks protocol %u (version %.32s), this node %u (version %s): run the same "
+                 "release on all nodes",
                  (unsigned)hello->protocol, hello->version, (unsigned)WIRE_PROTOCOL,
                  SEQSYNC_VERSION_STRING);
         return false;

@@ -30,7 +30,7 @@ struct worker_conn {
     struct worker_peer peer;
     enum worker_conn_state state;
     uint32_t worker;   /* handle */
-    uint64_t features; /* WIRE_FEATURE_* that both ends support */
+    uint64_t features; /* the feature bits that both ends support */
     int fd;
     int pidfd;           /* -1 = none */
     uint64_t stalled_ns; /* since when the kernel takes nothing, 0 = it does */

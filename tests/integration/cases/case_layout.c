@@ -385,7 +385,7 @@ void case_window(const struct case_arguments *arguments)
 }
 
 /*
- * Structures whose size is below the first release's or above ours are rejected, and the session
+ * Structures whose size is below that of 0.10 or above ours are rejected, and the session
  * and the step go on.
  */
 void case_versions(const struct case_arguments *arguments)

@@ -45,7 +45,6 @@ def test_private_daemons_name_the_host_of_a_lost_rank(place):
 def test_any_host_gives_a_valid_name():
     nodes = [{"host": host} for host in ("gpu7.example.org", "(é x)", "h" * 64)]
     assert node_names(nodes) == ["node-0.gpu7", "node-1.---x-", "node-2." + "h" * 56]
-    assert node_names([nodes[0], {}]) == ["node-0", "node-1"]
 
 
 @pytest.mark.slow

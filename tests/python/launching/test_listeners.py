@@ -280,6 +280,21 @@ def test_a_store_cannot_name_the_daemon_of_another_user(place, kind):
     assert finish(first)[0].startswith(f"{place.tmp}/seqsync-")
 
 
+def test_a_rank_of_an_older_package_is_named(place):
+    script = """
+        from seqsync._launching.launch import DaemonLaunch
+        if RANK == 1:  # as release 0.8 describes itself
+            describe = DaemonLaunch.describe
+            DaemonLaunch.describe = lambda self: {
+                key: value for key, value in describe(self).items() if key != "directory"
+            }
+        Session("a", store=Files())
+    """
+    first, second = place.ranks(script, [0, 0])
+    assert "rank 1 has a release of seqsync before 0.10; install" in finish(first, 1)[1]
+    finish(second, 1)
+
+
 def test_a_directory_with_the_name_of_the_daemons_is_not_used(place):
     script = """
         directory = Path(os.fsdecode(Session("a")._options.socket_path)).parent

@@ -142,7 +142,7 @@ static void fill_shards(Seqsync__Admin__Shards *shards, Seqsync__Admin__Job *job
         shard->predicted_seconds = 0.0911;
         shard->speed = 0.5;
         shard->wait_seconds = i ? NAN : 0.0443;
-        if (i == 0) { /* an older daemon says nothing of these */
+        if (i == 0) { /* these are optional */
             seqsync__admin__hidden__init(&memory->hidden);
             memory->hidden.bytes = 3 << 20;
             memory->hidden.busy_seconds = 0.25;
