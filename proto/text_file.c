@@ -1,5 +1,7 @@
 #include "proto/text_file.h"
 
+#include "proto/utf8.h"
+
 #include <errno.h>
 #include <stdarg.h>
 #include <stdbool.h>
@@ -78,88 +80,7 @@ int text_file_read(struct text_file *file, FILE *stream, size_t size_max, size_t
     return 0;
 }
 
-/* The index of the high byte in each UTF-16 unit, or -1 if the file is not UTF-16. */
-static int utf16_high_byte(const unsigned char *bytes, size_t size)
-{
-    const size_t units = (size < CHUNK_BYTES ? size : CHUNK_BYTES) / 2;
-    size_t zeros[2] = {0, 0};
-
-    if (units > 0 && memcmp(bytes, "\xff\xfe", 2) == 0)
-        return 1;
-    if (units > 0 && memcmp(bytes, "\xfe\xff", 2) == 0)
-        return 0;
-    for (size_t i = 0; i < 2 * units; i++)
-        zeros[i % 2] += bytes[i] == 0;
-    for (int high = 0; high < 2; high++)
-        if (zeros[high] > units / 2 && zeros[!high] <= zeros[high] / 8)
-            return high;
-    return -1;
-}
-
-static size_t put_utf8(char *out, uint32_t code)
-{
-    static const unsigned char lead[] = {0, 0, 0xc0, 0xe0, 0xf0};
-    const size_t length = 1U + (code >= 0x80) + (code >= 0x800) + (code >= 0x10000);
-
-    for (size_t i = length - 1; i > 0; i--, code >>= 6)
-        out[i] = (char)(0x80 | (code & 0x3f));
-    out[0] = (char)(lead[length] | code);
-    return length;
-}
-
-/* Not iconv(), which loads UTF-16 from a module that small container images leave out. */
-static int decode_utf16(struct text_file *file, int high)
-{
-    const unsigned char *in = (const unsigned char *)file->bytes;
-    char *out = malloc(file->size / 2 * 3 + 1);
-    size_t used = 0;
-    uint32_t first = 0; /* of a surrogate pair */
-    size_t at = 0;
-
-    if (!out)
-        return fail_errno(file, ENOMEM);
-    for (; at + 1 < file->size; at += 2) {
-        const uint32_t unit = (uint32_t)(in + at)[high] << 8 | (in + at)[!high];
-
-        if ((first != 0) != (unit >> 10 == 0xdc00 >> 10))
-            break;
-        if (unit >> 10 == 0xd800 >> 10) {
-            first = unit;
-            continue;
-        }
-        used +=
-            put_utf8(out + used, first ? 0x10000 + ((first & 0x3ff) << 10 | (unit & 0x3ff)) : unit);
-        first = 0;
-    }
-    const bool whole = at == file->size && first == 0;
-    out[used] = '\0';
-    free(file->bytes);
-    file->bytes = out;
-    file->size = used;
-    if (!whole)
-        return fail(file, EILSEQ, "line %zu has an incomplete UTF-16 character; save it as UTF-8",
-                    line_at(out, used));
-    return 0;
-}
-
-int text_file_decode(struct text_file *file)
-{
-    if (file->size >= 4 && (memcmp(file->bytes, "\xff\xfe\0\0", 4) == 0 ||
-                            memcmp(file->bytes, "\0\0\xfe\xff", 4) == 0))
-        return fail(file, EILSEQ, "the file is UTF-32; save it as UTF-8");
-
-    const int high = utf16_high_byte((const unsigned char *)file->bytes, file->size);
-    const int result = high < 0 ? 0 : decode_utf16(file, high);
-    if (result < 0)
-        return result;
-    if (file->size >= 3 && memcmp(file->bytes, UTF8_BOM, 3) == 0) {
-        file->size -= 3;
-        memmove(file->bytes, file->bytes + 3, file->size + 1);
-    }
-    return 0;
-}
-
-void text_file_unify_lines(struct text_file *file)
+static void unify_lines(struct text_file *file)
 {
     char *bytes = file->bytes;
     size_t used = 0;
@@ -176,22 +97,22 @@ void text_file_unify_lines(struct text_file *file)
     file->size = used;
 }
 
-int text_file_load_stream(struct text_file *file, FILE *stream, size_t size_max, size_t line_max)
+int text_file_normalize(struct text_file *file)
 {
-    int result = text_file_read(file, stream, size_max, line_max);
-
-    if (file->bytes)
-        result = text_file_decode(file);
-    if (!file->bytes)
-        return result;
-    text_file_unify_lines(file);
+    unify_lines(file);
 
     const size_t length = strlen(file->bytes);
     if (length < file->size)
-        return fail(file, EILSEQ,
-                    "line %zu has a NUL byte: the file is damaged, compressed or not text",
+        return fail(file, EILSEQ, "line %zu has a NUL byte: " TEXT_FILE_HAS_NUL,
                     line_at(file->bytes, length));
     return 0;
+}
+
+int text_file_load_stream(struct text_file *file, FILE *stream, size_t size_max, size_t line_max)
+{
+    const int result = text_file_read(file, stream, size_max, line_max);
+
+    return file->bytes ? text_file_normalize(file) : result;
 }
 
 int text_file_load(struct text_file *file, const char *path, size_t size_max, size_t line_max)
@@ -207,24 +128,6 @@ int text_file_load(struct text_file *file, const char *path, size_t size_max, si
     return result;
 }
 
-/* The length of the UTF-8 character at @at, or 0 if it is invalid. */
-static size_t get_utf8(const unsigned char *at, uint32_t *code)
-{
-    static const uint32_t least[] = {0, 0, 0x80, 0x800, 0x10000};
-    const size_t length = 1U + (*at >= 0xc0) + (*at >= 0xe0) + (*at >= 0xf0);
-
-    *code = length == 1 ? *at : *at & (0xffU >> length);
-    for (size_t i = 1; i < length; i++) {
-        if ((at[i] & 0xc0) != 0x80)
-            return 0;
-        *code = *code << 6 | (at[i] & 0x3fU);
-    }
-    if ((*at & 0xc0) == 0x80 || *code < least[length] || *code > 0x10ffff ||
-        (*code >= 0xd800 && *code <= 0xdfff))
-        return 0;
-    return length;
-}
-
 char *text_escape(char *out, size_t size, const char *text)
 {
     static const char named[] = {['\t'] = 't', ['\n'] = 'n', ['\r'] = 'r'};
@@ -233,13 +136,13 @@ char *text_escape(char *out, size_t size, const char *text)
     while (*text) {
         char shown[16] = "";
         uint32_t code;
-        const size_t length = get_utf8((const unsigned char *)text, &code);
+        const size_t length = utf8_decode(text, &code);
 
         if (length == 1 && code < sizeof(named) && named[code])
             (void)snprintf(shown, sizeof(shown), "\\%c", named[code]);
         else if (length == 0 || code < 0x20 || code == 0x7f)
             (void)snprintf(shown, sizeof(shown), "\\x%02x", (unsigned char)*text);
-        else if ((code >= 0x80 && code < 0xa0) || (code >= 0x2028 && code <= 0x202e) ||
+        else if (utf8_is_control(code) || (code >= 0x2028 && code <= 0x202e) ||
                  (code >= 0x2066 && code <= 0x2069))
             (void)snprintf(shown, sizeof(shown), "\\u%04x", (unsigned)code);
         else

@@ -1,5 +1,5 @@
 /*
- * Reads text files as editors, shells and spreadsheets save them, and escapes text for a terminal.
+ * Reads UTF-8 files as editors, shells and spreadsheets save them, and escapes text for a terminal.
  * Link seqsync_text_file; it needs only libc.
  */
 #ifndef SEQSYNC_PROTO_TEXT_FILE_H
@@ -8,6 +8,12 @@
 #include <stddef.h>
 #include <stdio.h>
 
+/* The ends of messages: about a NUL byte, and about a parser's invalid UTF-8. */
+#define TEXT_FILE_HAS_NUL                                                                          \
+    "the file is damaged, compressed or not UTF-8; convert UTF-16 with: iconv -f UTF-16 -t UTF-8 " \
+    "OLD >NEW"
+#define TEXT_FILE_CONVERT "; save the file as UTF-8, or convert it with: iconv -f ENCODING -t UTF-8"
+
 /*
  * Functions that return int return 0 or a negative errno value. After a failure, @bytes is NULL
  * and @error holds the cause, without the file's name: print it as "%s: %s".
@@ -15,7 +21,7 @@
 struct text_file {
     char *bytes; /* from malloc(), with a NUL after @size bytes; the caller frees it */
     size_t size;
-    char error[160];
+    char error[192];
 };
 
 /*
@@ -25,19 +31,13 @@ struct text_file {
 int text_file_read(struct text_file *file, FILE *stream, size_t size_max, size_t line_max);
 
 /*
- * Converts @bytes to UTF-8 without a byte-order mark. UTF-16 is recognized by its mark or, if it
- * is mostly ASCII, by its zero bytes. Other bytes stay as they are, even if they are not valid
- * UTF-8. Damaged UTF-16 and UTF-32 give -EILSEQ.
+ * Converts CRLF, CR and CRCRLF to LF, in place. Removes byte-order marks, also those that
+ * concatenating files leaves at the start of lines. Other bytes stay, even if they are not valid
+ * UTF-8. A NUL byte, as UTF-16 has them, gives -EILSEQ, so @bytes is a C string.
  */
-int text_file_decode(struct text_file *file);
+int text_file_normalize(struct text_file *file);
 
-/*
- * Converts CRLF, CR and CRCRLF to LF, in place. Also removes the byte-order marks that
- * concatenating files leaves at the start of lines.
- */
-void text_file_unify_lines(struct text_file *file);
-
-/* All three steps. A NUL character gives -EILSEQ, so @bytes is a C string. */
+/* Both steps. */
 int text_file_load_stream(struct text_file *file, FILE *stream, size_t size_max, size_t line_max);
 int text_file_load(struct text_file *file, const char *path, size_t size_max, size_t line_max);
 

@@ -5,6 +5,7 @@
 
 #include "client/exit_status.h"
 #include "client/trainer/trainer.h"
+#include "proto/text_file.h"
 
 struct advice {
     int status;
@@ -71,6 +72,8 @@ int trainer_fail_errno(struct trainer *trainer, int r, const char *doing, const 
     if (r == -EBADMSG) {
         snprintf(failure->why, sizeof(failure->why),
                  "%.300s is neither a summary.json nor an array of numbers", name);
+    } else if (r == -EILSEQ) {
+        snprintf(failure->why, sizeof(failure->why), "%.300s: " TEXT_FILE_HAS_NUL, name);
     } else if (r == -ENODATA) {
         snprintf(failure->why, sizeof(failure->why),
                  "%.300s: the ranks together did not hold every patch once", name);

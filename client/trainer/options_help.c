@@ -28,7 +28,7 @@ static const char help[] =
     "\n"
     "text:\n"
     "  --text FILE              documents separated by blank lines, or JSON records with a\n"
-    "                           \"text\" key, in UTF-8 or UTF-16. One sixteenth is held out\n"
+    "                           \"text\" key, in UTF-8. One sixteenth is held out\n"
     "  --tokens N               bytes of packed documents per batch (2048)\n"
     "\n"
     "model:\n"

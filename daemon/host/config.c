@@ -114,7 +114,7 @@ static void load_file(struct config *config, const char *path, enum config_sourc
     struct config_file file;
     int r = config_file_read(&file, path, /* secret= */ false);
 
-    r = r < 0 ? r : config_file_decode(&file);
+    r = r < 0 ? r : config_file_normalize(&file);
     if (r == 0) {
         config_parse(config, file.text.bytes, file.text.size, path, source, problems);
     } else if (!(may_be_missing && r == -ENOENT)) {

@@ -109,12 +109,7 @@ int config_file_read(struct config_file *file, const char *path, bool secret)
     return r;
 }
 
-int config_file_decode(struct config_file *file)
+int config_file_normalize(struct config_file *file)
 {
-    const int r = take_text_error(file, text_file_decode(&file->text));
-
-    if (r == 0) {
-        text_file_unify_lines(&file->text);
-    }
-    return r;
+    return take_text_error(file, text_file_normalize(&file->text));
 }

@@ -21,8 +21,8 @@ struct config_file {
  */
 int config_file_read(struct config_file *file, const char *path, bool secret);
 
-/* Converts the text to UTF-8 with LF line ends. Returns 0 or a negative errno value. */
-int config_file_decode(struct config_file *file);
+/* Applies text_file_normalize(). Returns 0 or a negative errno value. */
+int config_file_normalize(struct config_file *file);
 
 /*
  * Describes errno value @code for @path. For EACCES, names the effective user, the file or

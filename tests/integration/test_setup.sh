@@ -36,7 +36,9 @@ test_files() {
         --set peers.bulk-stripes=2
     expect 0 'member = c tcp://[::1]:7400 ' cat c/a.node
     expect 0 'member = localhost tcp://localhost:7400 ' cat c/a.node
-    sed 's/$/\r/' c/a.node | iconv -t UTF-16 >mailed.node
+    iconv -t UTF-16 c/a.node >wide.node
+    expect 66 'iconv -f UTF-16 -t UTF-8' "${install[@]}" wide.node
+    sed -e '1s/^/\xef\xbb\xbf/' -e 's/$/\r/' c/a.node >mailed.node
     expect 0 'fine; a, 4 members' "${install[@]}" mailed.node
     expect 0 'bulk-stripes = 2' "$daemon" --config etc/seqsync.conf --dump-config
 
@@ -70,7 +72,11 @@ test_files() {
         expect 0 "$key" "$daemon" --pubkey key
     done
     iconv -t UTF-16 <<<"$secret" >key
-    expect 0 "$key" "$daemon" --pubkey key
+    expect 66 'iconv -f UTF-16 -t UTF-8' "$daemon" --pubkey key
+    printf '[log]\nlevel = debug\n' | iconv -t UTF-16 >wide.conf
+    expect 78 'iconv -f UTF-16 -t UTF-8' "$daemon" --check-config --config wide.conf
+    printf '# M\xfcller, in Latin-1\r\n  [Log]\r\n  Level = "debug" ; f\xfcr Tests\r\n' >latin.conf
+    expect 0 'level = debug' "$daemon" --dump-config --config latin.conf
     echo "${secret:1}" >key
     expect 66 'holds no key' "$daemon" --pubkey key
     mkfifo pipe

@@ -152,8 +152,7 @@ json_t *plan_reader_next_json(struct plan_reader *reader)
     if (!object) {
         plan_refuse(reader, "invalid JSON on line %d: %s%s", (int)cursor->line + reason.line - 1,
                     reason.text,
-                    json_error_code(&reason) == json_error_invalid_utf8 ? "; save the file as UTF-8"
-                                                                        : "");
+                    json_error_code(&reason) == json_error_invalid_utf8 ? TEXT_FILE_CONVERT : "");
         return NULL;
     }
     plan_reader_advance(reader, at + reason.position);

@@ -159,8 +159,10 @@ static int json_split(struct corpus *corpus, char *text, size_t size)
         json_t *value =
             json_loadb(text + at, size - at < INT32_MAX ? size - at : INT32_MAX, flags, &error);
         if (!value) {
-            return fail(corpus, -EBADMSG, "line %zu is not valid JSON: %s",
-                        line + (size_t)(error.line > 0 ? error.line - 1 : 0), error.text);
+            return fail(corpus, -EBADMSG, "line %zu is not valid JSON: %s%s",
+                        line + (size_t)(error.line > 0 ? error.line - 1 : 0), error.text,
+                        json_error_code(&error) == json_error_invalid_utf8 ? TEXT_FILE_CONVERT
+                                                                           : "");
         }
         const size_t lines = lines_in(text + at, (size_t)error.position);
         r = records_take(corpus, value, line, &to);

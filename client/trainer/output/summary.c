@@ -73,7 +73,7 @@ int losses_read(const char *path, struct losses *ret)
     int r = text_file_load(&file, path, LOSSES_BYTES_MAX, LOSSES_BYTES_MAX);
 
     if (r < 0) {
-        return r == -EILSEQ ? -EBADMSG : r;
+        return r;
     }
     root = json_loadb(file.bytes, file.size, JSON_REJECT_DUPLICATES, NULL);
     free(file.bytes);

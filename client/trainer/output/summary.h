@@ -72,7 +72,8 @@ double losses_difference(const struct losses *a, const struct losses *b);
 
 /*
  * Reads the losses of an earlier run: a summary (its "distributed_loss") or a plain array of
- * numbers. Negative errno; -EBADMSG if the file is something else. Free the values.
+ * numbers. Negative errno; -EILSEQ if the file is no text, -EBADMSG if it is other text. Free the
+ * values.
  */
 int losses_read(const char *path, struct losses *ret);
 

@@ -56,7 +56,7 @@ int curve_read_secret(const char *path, bool private_only, char ret_secret[CURVE
     /* A key in the first 40 bytes counts whatever follows it. */
     bool found = r == 0 && key_take(file.text.bytes, ret_secret);
     if (r == 0 && !found) {
-        r = config_file_decode(&file);
+        r = config_file_normalize(&file);
         found = r == 0 && curve_find_secret(file.text.bytes, ret_secret) != NULL;
     }
     if (r < 0) {

@@ -83,7 +83,7 @@ def test_every_value_of_a_released_checkpoint_is_loaded() -> None:
 
 def test_resuming_names_what_differs() -> None:
     train("--stop-after", "2", "--checkpoint", "saved")
-    Path("moved").write_text(Path("text").read_text(), encoding="utf-16", newline="\r\n")
+    Path("moved").write_text(Path("text").read_text(), encoding="utf-8-sig", newline="\r\n")
     assert "warning" not in train("--resume", "saved", "--text", "moved", "--split", "keys")
 
     Path("text").write_text(Path("text").read_text().replace("times", "TIMES"))

@@ -30,18 +30,13 @@ static int load(struct text_file *file, const struct row *row)
     return result;
 }
 
-static void encodings_and_line_ends_become_utf8_and_lf(void **state)
+static void marks_go_and_line_ends_become_lf(void **state)
 {
     static const struct row rows[] = {
         {BYTES(""), ""},
         {BYTES("\xef\xbb\xbfx\n\xef\xbb\xbfy"), "x\ny"},
         {BYTES("w\r\nx\ry\r\r\nz\r\r"), "w\nx\ny\nz\n\n"},
         {BYTES("gr\xfcn"), "gr\xfcn"},
-        {BYTES("\xff\xfe"), ""},
-        {BYTES("\xff\xfex\0\xfc\0\xac\x20\x3d\xd8\x00\xde\r\0\n\0"), "xü€😀\n"},
-        {BYTES("\xfe\xff\0x\0\xfc\x20\xac\xd8\x3d\xde\x00"), "xü€😀"},
-        {BYTES("x\0y\0\n\0"), "xy\n"},
-        {BYTES("\0x\0y\0\n"), "xy\n"},
     };
     struct text_file file;
 
@@ -58,10 +53,9 @@ static void damaged_and_large_files_are_refused_with_the_cause(void **state)
 {
     static const struct row rows[] = {
         {BYTES("one\r\n\0\0\0\0two"), "line 2 has a NUL byte"},
-        {BYTES("\xff\xfex\0\n\0y"), "line 2 has an incomplete UTF-16"},
-        {BYTES("\xff\xfe\x3d\xd8x\0"), "line 1 has an incomplete UTF-16"},
-        {BYTES("\xff\xfex\0\x00\xde"), "line 1 has an incomplete UTF-16"},
-        {BYTES("\xff\xfe\0\0x\0\0\0"), "UTF-32"},
+        {BYTES("\xff\xfex\0\n\0"), "iconv -f UTF-16 -t UTF-8 OLD >NEW"},
+        {BYTES("\xfe\xff\0x\0\n"), "line 1 has a NUL byte"},
+        {BYTES("x\0y\0\n\0"), "line 1 has a NUL byte"},
         {BYTES("x\r123456789012345678901"), "line 2 is longer than 20 bytes"},
         {BYTES("123456789\n123456789\n123456789\n123456789\n1"), "larger than 40 bytes"},
     };
@@ -87,6 +81,11 @@ static void control_characters_are_escaped(void **state)
                         "\\x1b[2J\\r\\n\\t\\x7f");
     assert_string_equal(text_escape(out, sizeof(out), "\xc2\x9b \x9b \xc0\x9b \xe2\x82"),
                         "\\u009b \\x9b \\xc0\\x9b \\xe2\\x82");
+    /* A surrogate, the last character, and the code after it. */
+    assert_string_equal(text_escape(out, sizeof(out), "\xed\xa0\x80"), "\\xed\\xa0\\x80");
+    assert_string_equal(text_escape(out, sizeof(out), "\xf4\x8f\xbf\xbf"), "\xf4\x8f\xbf\xbf");
+    assert_string_equal(text_escape(out, sizeof(out), "\xf4\x90\x80\x80"), "\\xf4\\x90\\x80\\x80");
+    assert_string_equal(text_escape(out, sizeof(out), "ü\xbcü"), "ü\\xbcü");
     assert_string_equal(text_escape(out, sizeof(out), override), "\\u202e");
     assert_string_equal(text_escape(out, sizeof(out), "ü€😀 \\x1b"), "ü€😀 \\x1b");
     assert_string_equal(text_escape(out, 5, "ü€"), "ü");
@@ -96,7 +95,7 @@ static void control_characters_are_escaped(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(encodings_and_line_ends_become_utf8_and_lf),
+        cmocka_unit_test(marks_go_and_line_ends_become_lf),
         cmocka_unit_test(damaged_and_large_files_are_refused_with_the_cause),
         cmocka_unit_test(control_characters_are_escaped),
     };

@@ -522,26 +522,16 @@ static void every_sixteenth_document_is_held_out(void **state)
 /* How a file of 32 documents is spelled. */
 struct spelling {
     const char *head, *before, *line_end, *after, *between, *tail;
-    int utf16; /* 1: little endian, 2: big endian */
 };
 
 static int spelled_read(const struct file *file, const struct spelling *s, struct corpus *corpus)
 {
-    char text[4096];
-    FILE *out = fmemopen(text, sizeof(text), "w");
+    FILE *out = fopen(file->path, "w");
 
     fputs(s->head, out);
     for (int i = 1; i <= 32; i++) {
         fprintf(out, "%sdocument %d%s of 32%s%s", s->before, i, s->line_end, s->after,
                 i < 32 ? s->between : s->tail);
-    }
-    fclose(out);
-    out = fopen(file->path, "w");
-    fputs(s->utf16 == 1 ? "\xff\xfe" : s->utf16 == 2 ? "\xfe\xff" : "", out);
-    for (const char *at = text; *at; at++) {
-        const char unit[3] = {0, *at, 0};
-
-        fwrite(unit + (s->utf16 != 2), 1, s->utf16 ? 2 : 1, out);
     }
     fclose(out);
     return corpus_read(corpus, file->path);
@@ -550,15 +540,14 @@ static int spelled_read(const struct file *file, const struct spelling *s, struc
 static void every_spelling_gives_the_same_documents(void **state)
 {
     static const struct spelling spellings[] = {
-        {"", "", "\n", "", "\n\n", "\n", 0},
-        {"\xef\xbb\xbf", "", "\r\n", "", "\r\n\r\n", "", 0},
-        {"", "", "\r", "", "\r\r", "\r", 0},
-        {"", "", "\r\n", "", "\r\n\r\n", "\r\n", 1},
-        {"", "", "\n", "", "\n\n", "\n", 2},
-        {" \n", "", "\n", "", "\n \t\n", "\n ", 0},
-        {"", "{\"text\": \"", "\\n", "\"}", "\n", "\n", 0},
-        {"{\"text\": null}\r\n", "{\"id\": 1e3, \"Text\": \"", "\\n", "\"}", "\r\n\r\n", "", 1},
-        {"[\n", " {\n  \"text\": \"", "\\u000a", "\"\n }", ",\n", "\n]\n", 0},
+        {"", "", "\n", "", "\n\n", "\n"},
+        {"\xef\xbb\xbf", "", "\r\n", "", "\r\n\r\n", ""},
+        {"", "", "\r", "", "\r\r", "\r"},
+        {"", "", "\r\n", "", "\r\n\r\n", "\r\n"},
+        {" \n", "", "\n", "", "\n \t\n", "\n "},
+        {"", "{\"text\": \"", "\\n", "\"}", "\n", "\n"},
+        {"{\"text\": null}\r\n", "{\"id\": 1e3, \"Text\": \"", "\\n", "\"}", "\r\n\r\n", ""},
+        {"[\n", " {\n  \"text\": \"", "\\u000a", "\"\n }", ",\n", "\n]\n"},
     };
     uint64_t digest = 0;
 
@@ -577,7 +566,7 @@ static void every_spelling_gives_the_same_documents(void **state)
 
 static void documents_that_begin_with_a_brace_stay_plain_text(void **state)
 {
-    static const struct spelling code = {"", "{\"a\": \"", "", "\"}", "\n\n", "\n", 0};
+    static const struct spelling code = {"", "{\"a\": \"", "", "\"}", "\n\n", "\n"};
     struct corpus corpus;
 
     assert_int_equal(spelled_read(*state, &code, &corpus), 0);
@@ -618,6 +607,7 @@ static void unusable_text_is_refused_with_its_cause(void **state)
         {"{}\n{\"text\": \"abc\"}\n", "line 1 has no string"},
         {"# export\n{\"text\": \"abc\"}\n", "line 1 is not valid JSON"},
         {"{\"text\": \"a\\nb\"}\n{\"text\": \"ab", "line 2 is not valid JSON"},
+        {"{\"text\": \"gr\xfcn\"}\n", "iconv -f ENCODING -t UTF-8"},
     };
     const struct file *file = *state;
     struct corpus corpus;

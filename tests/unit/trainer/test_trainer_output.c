@@ -384,6 +384,7 @@ static void file_that_holds_no_losses_is_refused(void **state)
         fclose(file);
         assert_int_equal(losses_read(path, &losses), -EBADMSG);
     }
+    assert_int_equal(losses_read("/dev/zero", &losses), -EILSEQ);
     assert_int_equal(losses_read(in(*state, "missing"), &losses), -ENOENT);
 }
 
