@@ -2,6 +2,7 @@
 #include "client/ctl/command.h"
 
 #include "client/ctl/common/text.h"
+#include "proto/distance.h"
 
 #include <getopt.h>
 #include <string.h>
@@ -108,14 +109,14 @@ static const char *parse_nearest(const char *typed, const struct parse *parse)
     const char *best = NULL;
     uint32_t best_distance = 3;
     for (int i = 0; parse && i < parse->count; i++) {
-        uint32_t distance = text_distance(typed, parse->entries[i]->name);
+        uint32_t distance = edit_distance(typed, parse->entries[i]->name);
         if (distance < best_distance) {
             best = parse->entries[i]->name;
             best_distance = distance;
         }
     }
     for (const struct command_entry *entry = command_table; !parse && entry->name; entry++) {
-        uint32_t distance = text_distance(typed, entry->name);
+        uint32_t distance = edit_distance(typed, entry->name);
         if (distance < best_distance) {
             best = entry->name;
             best_distance = distance;

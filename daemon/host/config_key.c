@@ -2,6 +2,7 @@
 
 #include "daemon/host/config_value.h"
 #include "daemon/host/log.h"
+#include "proto/distance.h"
 #include "proto/wire.h"
 
 #include <assert.h>
@@ -13,7 +14,6 @@
 
 #define MS 1000000ull
 #define SECOND 1000000000ull
-#define GUESS_MAX 64 /* bytes of a name that is compared */
 
 #define AT(field) offsetof(struct config, field)
 
@@ -111,32 +111,10 @@ bool config_key_section_exists(const char *section)
     return false;
 }
 
-/* Insertions, deletions and substitutions between two names of less than GUESS_MAX bytes. */
-static uint32_t distance(const char *a, const char *b)
-{
-    uint32_t row[GUESS_MAX];
-    size_t length = strlen(b);
-    for (size_t j = 0; j <= length; j++) {
-        row[j] = (uint32_t)j;
-    }
-    for (size_t i = 0; a[i] != '\0'; i++) {
-        uint32_t diagonal = row[0];
-        row[0] = (uint32_t)i + 1;
-        for (size_t j = 0; j < length; j++) {
-            uint32_t best = diagonal + (tolower((unsigned char)a[i]) != b[j]);
-            diagonal = row[j + 1];
-            best = best < row[j] + 1 ? best : row[j] + 1;
-            best = best < diagonal + 1 ? best : diagonal + 1;
-            row[j + 1] = best;
-        }
-    }
-    return row[length];
-}
-
 const char *config_key_guess(const char *section, const char *wrong)
 {
     const char *guess = NULL;
-    if (strlen(wrong) >= GUESS_MAX) {
+    if (strlen(wrong) > DISTANCE_BYTES_MAX) {
         return NULL;
     }
     uint32_t best = (uint32_t)strlen(wrong) / 3 + 2;
@@ -145,7 +123,7 @@ const char *config_key_guess(const char *section, const char *wrong)
             continue;
         }
         const char *name = section == NULL ? config_keys[i].section : config_keys[i].name;
-        uint32_t d = distance(wrong, name);
+        uint32_t d = edit_distance(wrong, name);
         if (d < best) {
             best = d;
             guess = name;

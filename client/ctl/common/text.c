@@ -1,15 +1,15 @@
 #include "client/ctl/common/text.h"
 
+#include "proto/duration.h"
 #include "proto/text_file.h"
 
-#include <ctype.h>
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
 #define NS_PER_S 1e9
-#define DISTANCE_MAX 63 /* longer words are compared up to here */
+#define DURATION_NS_MAX UINT64_C(1000000000000000000) /* a deadline must not overflow */
 
 static const char *const spark_utf8[] = {"▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"};
 static const char *const spark_ascii[] = {"_", ".", "-", "=", "*", "#"};
@@ -236,29 +236,13 @@ json_t *text_json_number(double value)
 
 bool text_parse_duration(const char *text, uint64_t *ret_ns)
 {
-    static const struct {
-        const char *name;
-        double ns;
-    } units[] = {
-        {"ns", 1}, {"us", 1e3}, {"ms", 1e6}, {"s", 1e9}, {"min", 60e9}, {"h", 3600e9},
-    };
-    char *end = NULL;
-    /* strtod would take " 5", "-5", "inf" and "0x5" as well. */
-    if (!isdigit((unsigned char)text[0]) || text[strspn(text, "0123456789.")] == 'x') {
+    uint64_t ns = 0;
+
+    if (!unit_read(text, duration_units, &ns) || ns >= DURATION_NS_MAX) {
         return false;
     }
-    double number = strtod(text, &end);
-    for (size_t i = 0; i < sizeof(units) / sizeof(units[0]); i++) {
-        if (strcmp(end, units[i].name) == 0) {
-            double ns = number * units[i].ns;
-            if (!(ns < 1e18)) {
-                return false;
-            }
-            *ret_ns = (uint64_t)ns;
-            return true;
-        }
-    }
-    return false;
+    *ret_ns = ns;
+    return true;
 }
 
 bool text_parse_count(const char *text, uint32_t least, uint32_t most, uint32_t *ret)
@@ -297,24 +281,4 @@ bool text_parse_bytes(const char *text, uint32_t least, uint32_t most, uint32_t 
         }
     }
     return false;
-}
-
-uint32_t text_distance(const char *a, const char *b)
-{
-    uint32_t row[DISTANCE_MAX + 1];
-    size_t width = strnlen(b, DISTANCE_MAX);
-    for (size_t j = 0; j <= width; j++) {
-        row[j] = (uint32_t)j;
-    }
-    for (size_t i = 0; a[i] && i < DISTANCE_MAX; i++) {
-        uint32_t diagonal = row[0];
-        row[0] = (uint32_t)i + 1;
-        for (size_t j = 1; j <= width; j++) {
-            uint32_t change = diagonal + (a[i] != b[j - 1]);
-            uint32_t shift = 1 + (row[j] < row[j - 1] ? row[j] : row[j - 1]);
-            diagonal = row[j];
-            row[j] = change < shift ? change : shift;
-        }
-    }
-    return row[width];
 }

@@ -61,7 +61,7 @@ char *text_json_dump(const json_t *root, bool one_line);
 json_t *text_json(const char *text);
 json_t *text_json_number(double value);
 
-/* "5s", "500ms", "1.5min" to nanoseconds; units ns us ms s min h. false = not such a text. */
+/* A duration as in seqsync.conf(5), such as "500ms" or "1h 30min", of less than 31 years. */
 bool text_parse_duration(const char *text, uint64_t *ret_ns);
 
 /* A decimal number in @least .. @most. */
@@ -69,8 +69,5 @@ bool text_parse_count(const char *text, uint32_t least, uint32_t most, uint32_t 
 
 /* "4096", "64KiB", "16MiB", "1GiB" to bytes, in @least .. @most. */
 bool text_parse_bytes(const char *text, uint32_t least, uint32_t most, uint32_t *ret);
-
-/* How many letters must change to make @a of @b: for "did you mean". */
-uint32_t text_distance(const char *a, const char *b);
 
 #endif

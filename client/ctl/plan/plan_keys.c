@@ -1,6 +1,6 @@
 #include "client/ctl/plan/plan_keys.h"
 
-#include "client/ctl/common/text.h"
+#include "proto/distance.h"
 
 #include <math.h>
 #include <seqsync/types.h>
@@ -82,7 +82,7 @@ static bool resembles(const char *name, const char *names)
     char folded[NAME_BYTES];
     char known[NAME_BYTES];
     const size_t length = strlen(fold(known, names, strcspn(names, " ")));
-    const uint32_t distance = text_distance(fold(folded, name, SIZE_MAX), known);
+    const uint32_t distance = edit_distance(fold(folded, name, SIZE_MAX), known);
     const bool is_swap = strlen(folded) == length && strspn(known, folded) == length;
 
     if (distance <= (length > 5 || is_swap ? 2 : 1)) {

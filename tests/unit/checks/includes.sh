@@ -17,6 +17,7 @@ proto                   include/seqsync
 daemon/base
 daemon/math             include/seqsync/types.h
 daemon/host             include/seqsync/types.h proto/wire.h proto/duration.h proto/text_file.h
+daemon/host             proto/distance.h
 daemon/runtime          include/seqsync/status.h daemon/host
 
 daemon/plan/model       include/seqsync/types.h
@@ -68,7 +69,8 @@ client/ctl/bench        client/ctl/common client/ctl/run client/lib/environment.
 client/ctl/plan         client/ctl/common proto/text_file.h daemon/plan/planner.h daemon/plan/strategy.h
 client/ctl/plan         daemon/plan/travel.h daemon/plan/model/plan.h daemon/plan/cost
 client/ctl/plan         daemon/plan/placement/deal.h daemon/plan/validate/validator.h proto/batch.h
-client/ctl              client/ctl/*
+client/ctl/plan         proto/distance.h
+client/ctl              client/ctl/* proto/distance.h
 client/bench            client client/ctl/common
 
 client/trainer/kernels

@@ -1,5 +1,6 @@
 /* Figures and pictures for people, and what people type. */
 #include "client/ctl/common/text.h"
+#include "proto/distance.h"
 
 // clang-format off
 #include <setjmp.h>
@@ -154,8 +155,10 @@ static void durations_are_parsed_with_units_only(void **state)
     assert_int_equal(ns, 500000000u);
     assert_true(text_parse_duration("1.5min", &ns));
     assert_int_equal(ns, 90000000000u);
-    static const char *const wrong[] = {"",     "5",    "s",    "5 s",    "-5s", "+5s", "5sec",
-                                        "infs", "nans", "0x5s", "1e300h", "5s ", ".5s", "5ss"};
+    assert_true(text_parse_duration("1h 30 min", &ns));
+    assert_int_equal(ns, 5400000000000u);
+    static const char *const wrong[] = {"",     "5",    "s",      "-5s",    "+5s", "infs",
+                                        "nans", "0x5s", "1e300h", "20000d", "5ss"};
     for (size_t i = 0; i < sizeof(wrong) / sizeof(wrong[0]); i++) {
         ns = 7;
         assert_false(text_parse_duration(wrong[i], &ns));
@@ -202,11 +205,12 @@ static void bytes_are_parsed_within_bounds(void **state)
 static void distance_counts_changed_letters(void **state)
 {
     (void)state;
-    assert_int_equal(text_distance("status", "status"), 0);
-    assert_int_equal(text_distance("statu", "status"), 1);
-    assert_int_equal(text_distance("nodse", "nodes"), 2);
-    assert_int_equal(text_distance("", "run"), 3);
-    assert_int_equal(text_distance("run", ""), 3);
+    assert_int_equal(edit_distance("status", "status"), 0);
+    assert_int_equal(edit_distance("STATUS", "status"), 0);
+    assert_int_equal(edit_distance("statu", "status"), 1);
+    assert_int_equal(edit_distance("nodse", "nodes"), 2);
+    assert_int_equal(edit_distance("", "run"), 3);
+    assert_int_equal(edit_distance("run", ""), 3);
 }
 
 int main(int argc, char **argv)
