@@ -71,7 +71,6 @@ seqsync_optional(MICROHTTPD libmicrohttpd>=0.9.71 libmicrohttpd-dev libmicrohttp
 include_directories(SYSTEM ${MICROHTTPD_INCLUDEDIR})
 # Likewise, if [cluster] etcd is set.
 seqsync_optional(CURL libcurl libcurl4-openssl-dev libcurl-devel)
-seqsync_optional(SMARTCOLS smartcols libsmartcols-dev libsmartcols-devel)
 seqsync_optional(PNG libpng libpng-dev libpng-devel)
 
 if(missing_apt)

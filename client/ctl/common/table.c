@@ -1,15 +1,14 @@
 #include "client/ctl/common/table.h"
 
 #include "client/ctl/common/text.h"
+#include "proto/utf8.h"
 
-#ifndef SEQSYNC_WITHOUT_SMARTCOLS
-#include <libsmartcols/libsmartcols.h>
-#endif
 #include <stdarg.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
 #include <unistd.h>
+#include <wchar.h>
 
 #define INDENT 2 /* of the lines below a row */
 
@@ -222,13 +221,29 @@ static int table_print_csv(const struct table *table, const struct ctl *ctl)
     return 0;
 }
 
-/* Characters, of which UTF-8 needs one to four bytes. */
+/* The bytes of @text that fit into @room columns of a terminal, and in @ret_width their columns. */
+static size_t table_fit(const char *text, size_t room, size_t *ret_width)
+{
+    size_t bytes = 0;
+    *ret_width = 0;
+    while (text[bytes] != '\0') {
+        uint32_t code;
+        const size_t length = utf8_decode(text + bytes, &code);
+        const int known = wcwidth((wchar_t)code);
+        const size_t width = known < 0 ? 1 : (size_t)known;
+        if (length == 0 || *ret_width + width > room) {
+            break;
+        }
+        bytes += length;
+        *ret_width += width;
+    }
+    return bytes;
+}
+
 static size_t table_width(const char *text)
 {
-    size_t width = 0;
-    for (; *text; text++) {
-        width += ((unsigned char)*text & 0xc0) != 0x80;
-    }
+    size_t width;
+    table_fit(text, SIZE_MAX, &width);
     return width;
 }
 
@@ -242,13 +257,18 @@ static size_t table_column_width(const struct table *table, uint32_t column)
     return width + 1; /* the gap to the next one */
 }
 
-/* Of the terminal, or the table's limit; 0 = lines may be as long as they like. */
-static size_t table_room(const struct table *table, const struct ctl *ctl)
+/* 0 if the output is no terminal. */
+static size_t terminal_width(const struct ctl *ctl)
 {
     struct winsize size;
     int fd = fileno(ctl->out);
-    bool known = fd >= 0 && isatty(fd) && ioctl(fd, TIOCGWINSZ, &size) == 0;
-    size_t room = known ? size.ws_col : 0;
+    return fd >= 0 && isatty(fd) && ioctl(fd, TIOCGWINSZ, &size) == 0 ? size.ws_col : 0;
+}
+
+/* Of the terminal, or the table's limit; 0 = lines may be as long as they like. */
+static size_t table_room(const struct table *table, const struct ctl *ctl)
+{
+    const size_t room = terminal_width(ctl);
     return table->limit != 0 && (room == 0 || room > table->limit) ? table->limit : room;
 }
 
@@ -317,13 +337,15 @@ static void table_print_cell(const struct ctl *ctl, const struct table_column *c
                              const char *text, enum table_mood mood, bool is_last)
 {
     static const char *const colours[] = {NULL, "\033[32m", "\033[33m", "\033[31m"};
-    const int padding = (int)(width - 1 - table_width(text));
+    size_t used;
+    const int bytes = (int)table_fit(text, width - 1, &used);
+    const int padding = (int)(width - 1 - used);
     const int before = column->flags & TABLE_RIGHT ? padding : 0;
 
     if (ctl->colour && mood != TABLE_PLAIN) {
-        fprintf(ctl->out, "%*s%s%s\033[0m", before, "", colours[mood], text);
+        fprintf(ctl->out, "%*s%s%.*s\033[0m", before, "", colours[mood], bytes, text);
     } else {
-        fprintf(ctl->out, "%*s%s", before, "", text);
+        fprintf(ctl->out, "%*s%.*s", before, "", bytes, text);
     }
     if (is_last) {
         fputc('\n', ctl->out);
@@ -332,16 +354,36 @@ static void table_print_cell(const struct ctl *ctl, const struct table_column *c
     }
 }
 
-/* Unlike libsmartcols, this cuts no cell on a narrow terminal. */
-static int table_print_plain(const struct table *table, const struct ctl *ctl)
+/* Fills in the widths of the @shown columns. Those that may be cut shrink to fit a terminal, at
+ * most to their names. */
+static void table_widths(const struct table *table, const struct ctl *ctl, uint32_t shown,
+                         size_t *widths)
+{
+    const size_t room = terminal_width(ctl);
+    size_t used = 0;
+    for (uint32_t c = 0; c < table->column_count; c++) {
+        widths[c] = shown >> c & 1 ? table_column_width(table, c) : 0;
+        used += widths[c];
+    }
+    for (uint32_t c = 0; c < table->column_count && room > 0; c++) {
+        const struct table_column *column = &table->columns[c];
+        const size_t least = table_width(column->name) + 1;
+        while ((column->flags & TABLE_TRUNC) && used > room + 1 && widths[c] > least) {
+            widths[c]--;
+            used--;
+        }
+    }
+}
+
+static int table_print_columns(const struct table *table, const struct ctl *ctl)
 {
     const uint32_t shown = table_shown(table, ctl);
     const bool has_header = !ctl->no_headers && table->row_count > 0;
     size_t widths[32] = {0};
 
+    table_widths(table, ctl, shown, widths);
     for (uint32_t c = 0; c < table->column_count; c++) {
         const struct table_column *column = &table->columns[c];
-        widths[c] = table_column_width(table, c);
         if (has_header && (shown >> c & 1)) {
             table_print_cell(ctl, column, widths[c], column->name, TABLE_PLAIN, shown >> c == 1);
         }
@@ -361,90 +403,6 @@ static int table_print_plain(const struct table *table, const struct ctl *ctl)
     return 0;
 }
 
-#ifdef SEQSYNC_WITHOUT_SMARTCOLS
-
-static int table_print_columns(const struct table *table, const struct ctl *ctl)
-{
-    return table_print_plain(table, ctl);
-}
-
-#else
-
-static int table_fill_row(const struct table *table, size_t row, uint32_t columns,
-                          struct libscols_table *target)
-{
-    static const char *const colours[] = {NULL, "green", "yellow", "red"};
-    struct libscols_line *line = scols_table_new_line(target, NULL);
-    size_t shown = 0;
-    if (!line) {
-        return -1;
-    }
-    for (uint32_t c = 0; c < table->column_count; c++) {
-        const struct table_cell *cell = table_at(table, row, c);
-        if (!(columns >> c & 1)) {
-            continue;
-        }
-        if (scols_line_set_data(line, shown, cell->text)) {
-            return -1;
-        }
-        if (cell->mood != TABLE_PLAIN) {
-            scols_cell_set_color(scols_line_get_cell(line, shown), colours[cell->mood]);
-        }
-        shown++;
-    }
-    return 0;
-}
-
-static int table_fill(const struct table *table, const struct ctl *ctl,
-                      struct libscols_table *target)
-{
-    uint32_t shown = table_shown(table, ctl);
-    for (uint32_t c = 0; c < table->column_count; c++) {
-        const struct table_column *column = &table->columns[c];
-        int flags = (column->flags & TABLE_RIGHT ? SCOLS_FL_RIGHT : 0) |
-                    (column->flags & TABLE_TRUNC ? SCOLS_FL_TRUNC : 0);
-        if (!(shown >> c & 1)) {
-            continue;
-        }
-        if (!scols_table_new_column(target, column->name, 0, flags)) {
-            return -1;
-        }
-    }
-    for (size_t row = 0; row < table->row_count; row++) {
-        if (table_fill_row(table, row, shown, target)) {
-            return -1;
-        }
-    }
-    return 0;
-}
-
-static int table_print_columns(const struct table *table, const struct ctl *ctl)
-{
-    struct libscols_table *target = scols_new_table();
-    char *text = NULL;
-    int r = -1;
-    if (target) {
-        scols_table_enable_noheadings(target, ctl->no_headers);
-        scols_table_enable_colors(target, ctl->colour);
-        scols_table_enable_ascii(target, ctl->ascii);
-        scols_table_enable_noencoding(target, !ctl->ascii); /* cells are escaped already */
-        r = table_fill(table, ctl, target);
-        if (r == 0) {
-            scols_table_set_stream(target, ctl->out);
-            r = scols_print_table_to_string(target, &text);
-        }
-    }
-    if (r == 0 && text) {
-        fputs(text, ctl->out);
-        fputs(text[0] && text[strlen(text) - 1] != '\n' ? "\n" : "", ctl->out);
-    }
-    free(text);
-    scols_unref_table(target);
-    return r;
-}
-
-#endif
-
 int table_print(const struct table *table, const struct ctl *ctl, struct error *error)
 {
     int r = -1;
@@ -460,8 +418,7 @@ int table_print(const struct table *table, const struct ctl *ctl, struct error *
             r = 0;
             break;
         default:
-            r = table_has_lines_below(table, ctl) ? table_print_plain(table, ctl)
-                                                  : table_print_columns(table, ctl);
+            r = table_print_columns(table, ctl);
             break;
         }
     }

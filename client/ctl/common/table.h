@@ -1,5 +1,5 @@
 /*
- * A table of text cells, printed through libsmartcols, or as CSV, or as its first column. Running
+ * A table of text cells, printed in columns, or as CSV, or as its first column. Running
  * out of memory is remembered and reported by table_print().
  *
  * CSV is for programs: its numbers are in bytes, seconds, counts and fractions, without a unit and

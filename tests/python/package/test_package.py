@@ -43,7 +43,7 @@ def test_a_source_build_names_the_missing_packages(place, by_pip):
         re.search(r"micromamba create .*", error)[0] in (TOP / "docs/guide/install.md").read_text()
     )
     named = re.search(r"apt-get install (.*)", error)[1].split()
-    optional = {"libpng-dev", "libsmartcols-dev", "libcurl4-openssl-dev", "libmicrohttpd-dev"}
+    optional = {"libpng-dev", "libcurl4-openssl-dev", "libmicrohttpd-dev"}
     assert optional & set(named) == (set() if by_pip else optional)
     assert {"libzmq3-dev", "libopenblas-pthread-dev"} <= set(named)
     assert set(named) <= set((TOP / "deploy" / "install-deps").read_text().split())
@@ -121,7 +121,7 @@ def test_the_wheel_runs_without_root_and_without_debian_packages(place):
         shutil.copytree(folder, place.folder / "site" / folder.name)
     place.folder.chmod(0o755)
     place.tmp.chmod(0o777)
-    names = "zmq uv openblas protobuf-c xxhash systemd sodium jansson smartcols png16 gfortran"
+    names = "zmq uv openblas protobuf-c xxhash systemd sodium jansson png16 gfortran"
     system = subprocess.check_output(["/sbin/ldconfig", "-p"], text=True)
     hidden = re.findall(rf"=> (\S+/lib(?:{'|'.join(names.split())})\.so\S*)", system)
     assert len(hidden) >= len(names.split())

@@ -277,6 +277,23 @@ static void narrow_terminal_is_spared_the_spare_columns(void **state)
     shards_on_terminal(*state, 13, out, sizeof(out));
     assert_null(strstr(out, "AREA"));
     assert_non_null(strstr(out, "0:0..143"));
+    shards_on_terminal(*state, 11, out, sizeof(out));
+    assert_string_equal(out, "RANK HOLDS\r\n   0 0:0..1\r\n");
+}
+
+static void wide_characters_take_two_columns(void **state)
+{
+    struct fixture *f = *state;
+    char out[64] = "";
+    struct ctl ctl = {.out = fmemopen(out, sizeof(out), "w")};
+    struct table *table = table_new((const struct table_column[]){{"NAME", 0}, {"N", 0}}, 2);
+    table_row(table);
+    table_cell(table, "%s", "日本é");
+    table_cell(table, "%d", 1);
+    assert_int_equal(table_print(table, &ctl, &f->error), EX_OK);
+    table_free(table);
+    fclose(ctl.out);
+    assert_string_equal(out, "NAME  N\n日本é 1\n");
 }
 
 static void heat_map_has_a_row_for_each_query_rank_and_a_scale(void **state)
@@ -451,6 +468,7 @@ int main(int argc, char **argv)
         TEST(jobs_show_their_losses_as_a_line),
         TEST(shards_say_who_holds_which_tokens_of_which_sequence),
         TEST(narrow_terminal_is_spared_the_spare_columns),
+        TEST(wide_characters_take_two_columns),
         TEST(heat_map_has_a_row_for_each_query_rank_and_a_scale),
         TEST(shards_json_has_chunks_and_cells),
         TEST(version_answers_also_without_a_daemon),
