@@ -20,8 +20,8 @@ from dry_run import full_depth, host, operations, ranks, workloads
 from dry_run.figures import Figures
 from dry_run.ranks import Job, Run
 from seqsync.torch._core.gpu import cudnn_plans
+from seqsync.torch._sharded.operand_check import Operands
 from seqsync.torch._split.prediction.planner import Planner
-from seqsync.torch._split.state import operands
 
 DEPTH = 3
 H100_MIB = 81559
@@ -96,7 +96,7 @@ def seconds_of(job, by_rank):
 
 def without_checks_of_operands():
     """The operands have no values."""
-    return mock.patch.object(operands.Operands, "_place_of_fault", lambda *_, **__: None)
+    return mock.patch.object(Operands, "_place_of_fault", lambda *_, **__: None)
 
 
 def _plain(comparison, job):
