@@ -12,6 +12,7 @@ from typing import Any
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
+from seqsync.torch._models.no_cache import NoCache
 
 _INSTANCE_ATTRIBUTES = """layers key_cache value_cache conv_states ssm_states is_updated
     self_attention_cache cross_attention_cache""".split()
@@ -78,8 +79,7 @@ def complete(arguments: Iterable[object]) -> None:
 
 def is_cache(value: object) -> bool:
     """Returns whether `value` is a cache, or what a split call returns in the place of one."""
-    family = sys.modules.get("seqsync.torch._models.transformers.family")
-    return isinstance(value, (_cache_class("Cache"), getattr(family, "NoCache", ())))
+    return isinstance(value, (_cache_class("Cache"), NoCache))
 
 
 def _cache_class(name: str) -> Any:
