@@ -27,7 +27,7 @@ IN_FULL = "parallelize", "register_rule", "Speeds"
 
 def entries():
     """(heading level, name, object) for all public objects."""
-    order = "parallelize turns split unsplit explain verify token_log_probs".split()
+    order = "parallelize split unsplit explain verify token_log_probs".split()
     order += "whole local_part shard register_rule".split()
     order += "rank world_size data_parallel_rank data_parallel_size share_random_state".split()
     order += "Elastic Context Step Mask Speeds".split()

@@ -64,7 +64,7 @@ def prepare(model: nn.Module) -> None:
 
 
 def as_in_one_process(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
-    """Wraps `forward`. Pickled models name this."""
+    """Wraps `forward`."""
     if not (running.call or running.turn) or not _may_take_fast_path(module):
         return (yield args, kwargs)
     # Any function mode turns the fast path off, but one process has only those of the script.

@@ -113,7 +113,7 @@ def is_recomputed_inside(module: nn.Module) -> bool:
 
 
 def on_rows(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
-    """Wraps `forward`. Pickled models name this."""
+    """Wraps `forward`."""
     with patched(running, "in_marked_module", True):
         return (yield from _run(module, args, kwargs))
 

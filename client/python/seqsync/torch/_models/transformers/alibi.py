@@ -27,7 +27,7 @@ from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.transformers import padding, script_code, sources
 from seqsync.torch._models.transformers.attention_functions import has_holes
 from seqsync.torch._models.transformers.scope import ModelScope
-from seqsync.torch._models.wrap import follow_class
+from seqsync.torch._models.wrap import AddedMethod, follow_class
 from seqsync.torch._sharded.attention.masks import Keys, MaskInfo
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.reporting import attention_memory
@@ -158,14 +158,14 @@ def prepare(module: nn.Module) -> None:
     """Installs `forward` on such a module, unless its method is already replaced."""
     if replacement_for(module) and "forward" not in vars(module):
         follow_class(module)
-        module.forward = functools.partial(forward, module, module.forward)
+        module.forward = AddedMethod(forward, module, module.forward)
 
 
 @uncompiled
 def forward(
     module: nn.Module, original: Callable[..., object], /, *args: object, **kwargs: object
 ) -> object:
-    """Runs `module` with planned attention, or else `original`. Pickled models name this."""
+    """Runs `module` with planned attention, or else `original`."""
     call = running.call
     if call is None or not args:
         return original(*args, **kwargs)

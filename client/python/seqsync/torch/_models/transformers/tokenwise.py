@@ -106,7 +106,7 @@ def _can_run_locally(call: SplitCall, module: nn.Module) -> bool:
 
 
 def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
-    """Runs `module` on the local shards of its inputs, if it can. Pickled models name this."""
+    """Runs `module` on the local shards of its inputs, if it can."""
     call = running.call
     if call is None or not args:
         return (yield args, kwargs)

@@ -1,7 +1,4 @@
-"""Splits the calls of a model inside a turn. Outside, each rank may call it as it likes.
-
-Pickled models contain the names `TurnAdapter` and `PlainRunContext`.
-"""
+"""Splits the calls of a model inside a turn. Outside, each rank may call it as it likes."""
 
 from __future__ import annotations
 
