@@ -1,4 +1,4 @@
-"""The reference lists exactly the variables that seqsync reads."""
+"""The reference and the developers' page list exactly the variables that seqsync reads."""
 
 import re
 from pathlib import Path
@@ -12,12 +12,16 @@ def names_in(pattern, *globs):
     return {name for path in paths for name in re.findall(pattern, path.read_text())}
 
 
+def documented_in(page, heading):
+    section = (TOP / "docs" / page).read_text().split(f"## {heading}")[1].split("\n## ")[0]
+    first_column = re.findall(r"^\|([^|]*)", section, re.M)
+    return re.findall(f"`({NAME})`", " ".join(first_column))
+
+
 def test_the_tables_have_every_variable_and_no_other():
     strings = names_in(f'"({NAME})"', "client/**/*.py", "client/**/*.[ch]", "daemon/**/*.[ch]")
     constants = names_in(rf"#define ({NAME})\b", "include/seqsync/*.h")  # which messages name
 
-    page = (TOP / "docs/reference/environment.md").read_text()
-    section = page.split("## Environment variables")[1].split("\n## ")[0]
-    first_column = re.findall(r"^\|([^|]*)", section, re.M)
-    documented = re.findall(f"`({NAME})`", " ".join(first_column))
-    assert sorted(documented) == sorted(strings - constants)
+    for_users = documented_in("reference/environment.md", "Environment variables")
+    for_developers = documented_in("development/testing.md", "Variables for developers")
+    assert sorted(for_users + for_developers) == sorted(strings - constants)

@@ -273,7 +273,8 @@ def test_a_timeout_names_the_wait(place):
         ("--step-timeout 90s", {}, 90),
         ("--step-timeout 90s", {"SEQSYNC_STEP_TIMEOUT": "2h"}, 7200),
         (None, {}, 1800),
-        (None, {"SEQSYNC_TIMEOUTS_STEP": "90s"}, 90),
+        (None, {"SEQSYNC_TIMEOUTS_STEP": "1h", "SEQSYNC_TIMEOUT_MS": "7200000"}, 3600),
+        (None, {"SEQSYNC_TIMEOUTS_JOIN": "90s"}, 1800),
         (None, {"SEQSYNC_STEP_TIMEOUT": "2h"}, 7200),
     ],
 )
