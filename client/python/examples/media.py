@@ -1,6 +1,5 @@
 """The files of the examples: text and tables, and through ffmpeg videos, sound and pictures."""
 
-import codecs
 import functools
 import itertools
 import json
@@ -45,26 +44,16 @@ def _warn(message: str) -> None:
 
 
 def read_text(path: Path) -> str:
-    """UTF-8, UTF-16 or UTF-32 with a byte order mark, or Windows-1252. Lines end with LF."""
+    """UTF-8 text, without byte order marks. Lines end with LF."""
+    remedy = "save it as UTF-8 text, or convert it with iconv -f ITS_ENCODING -t UTF-8"
     try:
-        data = path.read_bytes()
-        if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-            text = data.decode("utf-32")
-        elif data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-            text = data.decode("utf-16")
-        # Western text has no UTF-8 sequences, and unlike other scripts no long runs of high bytes.
-        elif data.decode(errors="ignore").isascii() and not re.search(rb"[\x80-\xff]{4}|\0", data):
-            text = data.decode("cp1252")
-            if word := re.search(r"\b\w*[^\0-\x7f]\w*|[^\0-\x7f]", text):
-                _warn(f"{path} is not UTF-8; read as Windows-1252, it has {word[0]!r}")
-        else:
-            text = data.decode()
+        text = path.read_bytes().decode()
     except OSError as error:
         raise InputError(f"cannot read {path}: {error.strerror}") from None
     except UnicodeError as error:
-        raise InputError(f"cannot read {path}; save it as UTF-8 text ({error})") from None
+        raise InputError(f"cannot read {path}: {error}; {remedy}") from None
     if "\0" in text:
-        raise InputError(f"{path} has NUL bytes; save it as UTF-8 text")
+        raise InputError(f"{path} has NUL bytes; {remedy}")
     return re.sub("\r*\n|\r", "\n", text.replace("\ufeff", ""))
 
 

@@ -464,11 +464,11 @@ def test_a_checksum_sees_every_part_of_a_batch():
     assert checksum(copy.deepcopy(batch()), 0) == checksum(batch(), 0)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_folders_are_found_in_a_configuration_file(tmp_path, monkeypatch, encoding):
     monkeypatch.chdir(tmp_path)
     for name in "saves/my run", "data", "other":
         (tmp_path / name).mkdir(parents=True)
-    (tmp_path / "sft.yaml").write_text("output_dir: saves/my run\r\nroot: /\r\n", encoding)
+    (tmp_path / "sft.yaml").write_text("output_dir: saves/my run # new\r\nroot: /\r\n", encoding)
     found = files.named_folders(["train", "--data=data", "sft.yaml"])
     assert found == [tmp_path / "data", tmp_path / "saves/my run"]

@@ -74,13 +74,12 @@ def test_a_recording_that_does_not_state_its_length_is_whole(tmp_path):
     assert len(media.read_sound(path)) == media.RATE
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-def test_ordinary_encodings_are_read(tmp_path, encoding, newline, capsys):
+def test_utf_8_is_read_with_any_line_ends(tmp_path, encoding, newline):
     text = "un café\n\n“Größe” – 5 €\n"
     path = write(tmp_path / "t", text.replace("\n", newline).encode(encoding))
     assert media.read_text(path) == text
-    assert ("Windows-1252, it has 'café'" in capsys.readouterr().err) == (encoding == "cp1252")
 
 
 @pytest.mark.parametrize(
@@ -90,7 +89,8 @@ def test_ordinary_encodings_are_read(tmp_path, encoding, newline, capsys):
         "小狗在跑".encode("gbk"),
         "café".encode() + "café".encode("cp1252"),
         "a dog".encode("utf-16-le"),
-        "a dog".encode("utf-16")[:-1],
+        "a dog".encode("utf-16"),
+        "café".encode("cp1252"),
     ],
 )
 def test_other_encodings_are_not_guessed(tmp_path, data):
@@ -146,7 +146,7 @@ def test_a_bad_table_is_refused_with_its_cause(tmp_path, data, message):
         ("t.jsonl", '{\n "text": "One, 1."\n}\n"Two."'),
         ("t.csv", 'id,text\n1,"One, 1."\n2,Two.\n'),
         ("t.tsv", "text\nOne, 1.\nTwo.\n"),
-        ("text", "One, 1.\r\n \r\nTwo.\r\n".encode("utf-16")),
+        ("text", "One, 1.\r\n \r\nTwo.\r\n".encode("utf-8-sig")),
     ],
 )
 def test_documents_stay_apart(tmp_path, name, data):

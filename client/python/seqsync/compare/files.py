@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 _CONFIGURATIONS = ".yaml", ".yml", ".json", ".toml", ".sh"
-_CONFIGURATION_BYTES_MAX = 1 << 16
+_CONFIGURATION_CHARACTERS_MAX = 1 << 16
 _ENTRIES_MAX = 20_000  # that are looked at below each folder, which may hold a data set
 
 
@@ -32,13 +32,12 @@ def _words_in_configuration(name: str) -> list[str]:
     if not name.lower().endswith(_CONFIGURATIONS) or not os.path.isfile(name):
         return []
     try:
-        with open(name, "rb") as file:
-            start = file.read(_CONFIGURATION_BYTES_MAX)
+        with open(name, encoding="utf-8-sig", errors="replace") as file:
+            text = file.read(_CONFIGURATION_CHARACTERS_MAX)
     except OSError:
         return []
-    text = start.decode("utf-16" if b"\0" in start else "utf-8-sig", errors="replace")
     quoted = re.findall(r"""["']([^"'\n]+)["']""", text)
-    values = [value.strip() for value in re.findall(r"[:=](.+)", text)]
+    values = [value.partition(" #")[0].strip() for value in re.findall(r"[:=](.+)", text)]
     return [*quoted, *values, *re.findall(r"[\w./~-]+", text)]
 
 

@@ -28,6 +28,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from seqsync._messages import format_size
 from seqsync.errors import Error, warn
 from seqsync.torch._core.consistency.handshakes import Handshakes, Intent, Message
 from seqsync.torch._core.context import Context
@@ -293,10 +294,10 @@ class Reads(Handshakes):
         self.is_needed = any(name.model == self.name for name in alive)
 
     def _warn_of_gather(self, x: Sharded) -> None:
-        mebibytes = x.numel() * x.dtype.itemsize / (1 << 20)
+        size = format_size(x.numel() * x.dtype.itemsize)
         warn(
             f"the ranks make different uses of a sharded tensor at {source_line()}, or pass "
-            f"different operands, so each gathers all {mebibytes:.1f} MiB of it through host "
+            f"different operands, so each gathers all {size} of it through host "
             "memory; to avoid that, reduce it on every rank first, or call "
             "seqsync.torch.whole(x) on every rank and use the result on one",
             key="gather",

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 from torch import Tensor
 
+from seqsync._messages import format_size
 from seqsync.errors import Error, warn
 from seqsync.torch._sharded.tensor import Sharded, current, filled
 from seqsync.torch._split.outputs.lazy import HOST, LazyTensor, Source, watch_direct_reads
@@ -226,7 +227,7 @@ class Deliveries:
         largest = self._names[max(sizes, key=sizes.__getitem__)]
         seconds = self._group.size * total / _HOST_BYTES_PER_SECOND
         warn(
-            f"the call at {line} leaves {total / 2**30:.1f} GiB that the script may still read, "
+            f"the call at {line} leaves {format_size(total)} that the script may still read, "
             f"such as {largest}. They wait in CPU memory, which adds an estimated {seconds:.1f} s "
             "to each call. If the script does not need them, do not return or store them",
             key=("copies to the host", line),

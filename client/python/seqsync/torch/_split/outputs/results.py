@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeGuard
 
 from torch import Tensor
 
+from seqsync._messages import format_size
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core.averaging.owners import full_shape
 from seqsync.torch._core.structure import tensors_of
@@ -276,7 +277,7 @@ def _warn_of_whole_logits(x: Sharded) -> None:
     if any(full_shape(p).numel() > x.numel() for p in weights):
         return
     warn(
-        f"the call at {source_line()} returns logits ({x.nbytes / 2**20:.0f} MiB) that do not come "
+        f"the call at {source_line()} returns logits ({format_size(x.nbytes)}) that do not come "
         "straight from linear layers, so its owner gets them whole and saves none of their "
         "memory; a loss inside the model's call would be split too",
         key="whole logits",

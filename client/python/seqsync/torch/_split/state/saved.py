@@ -25,6 +25,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from seqsync._messages import format_size
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat
@@ -123,7 +124,7 @@ class SavedState:
         size = sum(x.nbytes for x in copied.values())
         if self._may_decode and size > _COPIED_CONSTANT_BYTES:
             raise UnsupportedError(
-                f"the model keeps {size / 2**30:.1f} GiB of tensors beside its weights, which may "
+                f"the model keeps {format_size(size)} of tensors beside its weights, which may "
                 "be a KV cache, and a turn would have to copy them"
             )
         if self._may_decode:  # integers may be counts, such as those of a confusion matrix

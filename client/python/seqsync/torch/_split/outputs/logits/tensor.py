@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 
+from seqsync._messages import format_size
 from seqsync.errors import warn
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import source_line
@@ -113,7 +114,7 @@ class TermTensor(WithoutMemory):
             head.has_warned = True
         line = source_line()
         warn(
-            f"{reader} at {line} needs all logits at once ({size / 2**20:.0f} MiB), so splitting "
+            f"{reader} at {line} needs all logits at once ({format_size(size)}), so splitting "
             "does not reduce their memory. The result is the same. Cross-entropy, CTC, and softmax "
             "followed by a gather or a sum, run on a few tokens at a time",
             key=(__name__, line),
