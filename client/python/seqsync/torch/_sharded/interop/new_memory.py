@@ -52,13 +52,15 @@ class _ZeroedMemory(TorchFunctionMode):
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = compat.all_options(func, kwargs)
+        # The model may have begun to compile inside this call.
+        if torch.compiler.is_dynamo_compiling():
+            return func(*args, **kwargs)
         replaced = unpatched.replaced_by(func) if _may_be_patch(func) else None
         if replaced:  # The script's wrapper is running already.
             with _patches.original_function(*replaced):
                 return replaced.original(*args, **kwargs)
         result = func(*args, **kwargs)
-        # The model may have begun to compile inside this call.
-        if type(result) is not Tensor or torch.compiler.is_dynamo_compiling():
+        if type(result) is not Tensor:
             return result
         if func in _ALLOCATORS and "out" not in kwargs and operand_log.is_called_by_model():
             _fill_with_zeros(result)
