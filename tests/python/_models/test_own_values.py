@@ -79,7 +79,7 @@ IN_FORWARD = {
 }
 IN_BACKWARD = {
     "mul at": lambda net, x: checkpoint(lambda x: (x * own_gain()).sin(), x, use_reentrant=False),
-    "mul at .*own_values": lambda net, x: with_hook(x),
+    "the result of a hook at .*own_values": lambda net, x: with_hook(x),
     "a gradient's hook": lambda net, x: x * with_hook(net.gain.exp()),
     "the backward method of OwnBackward": lambda net, x: OwnBackward.apply(x),
     "the backward method": lambda net, x: x * OwnBackward.apply(net.gain.exp()),
@@ -112,6 +112,35 @@ def refuse_own_values():
 
 def test_a_value_that_differs_is_refused_in_every_pass(ranks):
     ranks(refuse_own_values)
+
+
+def writing_after_a_log(_layer, _args, y):
+    if seqsync.torch.rank() == 0:
+        y.std(1)
+    y.mul_(1 + own_gain())
+
+
+def replacing_after_a_log(_layer, _args, y):
+    if seqsync.torch.rank() == 0:
+        y.std(1)
+    return y * (1 + own_gain())
+
+
+def change_in_hooks_that_log():
+    for hook in writing_after_a_log, replacing_after_a_log:
+        plain, model = Net(), seqsync.torch.parallelize(Net())
+        set_gains(differ=False)
+        for each in plain, model:
+            each.layers[0].register_forward_hook(hook)
+            each(batch()).sum().backward()
+        assert_close(gradients(model), gradients(plain))
+        set_gains(differ=True)
+        with pytest.raises(seqsync.Error, match="different values to the result of a hook"):
+            model(batch())
+
+
+def test_a_hook_that_logs_on_one_rank_may_make_the_same_change_on_all(ranks):
+    ranks(change_in_hooks_that_log)
 
 
 def refuse_on_gpus():

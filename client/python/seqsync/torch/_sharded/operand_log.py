@@ -321,6 +321,12 @@ def add_gradients(call: SplitCall, name: str, grads: Sequence[Tensor | None]) ->
             log.add(name, grads)
 
 
+def add_changes_of_hook(call: SplitCall, changed: Sequence[Tensor]) -> None:
+    """Records what `ScriptHook.end` has returned."""
+    if changed:
+        add_gradients(call, "the result of a hook", changed)
+
+
 def note_changed_gradient() -> None:
     if active.log:
         active.log.has_changed_gradients = True

@@ -23,6 +23,7 @@ from torch.utils.hooks import RemovableHandle
 from seqsync import _packages, _patches
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat, tree
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.lone_reads.script_hook import ScriptHook
 
@@ -167,6 +168,7 @@ class _Brackets:
         self._kind = kind
         self._is_common = is_common
         self._begun: list[ScriptHook | None] = []  # a hook may call its own module
+        self._log_lengths: list[int] = []  # before the hooks of libraries, likewise
         self._thread = threading.get_ident()  # another one may call the module meanwhile
 
     def register(self, module: nn.Module | None, handles: contextlib.ExitStack) -> None:
@@ -180,11 +182,24 @@ class _Brackets:
             if is_inside:
                 table.move_to_end(key)
         handles.enter_context(_register(module, self._kind, self._end))
+        if not self._is_common:
+            first = handles.enter_context(_register(module, self._kind, self._note_log))
+            table.move_to_end(first.id, last=False)
+
+    @compat.uncompiled
+    def _note_log(self, *_: object) -> None:
+        """A library's hook may be inside on one rank and outside on another, so none is logged."""
+        if threading.get_ident() == self._thread:
+            log = operand_log.active.log
+            self._log_lengths.append(len(log.entries) if log else 0)
 
     @compat.uncompiled
     def _begin(self, module: nn.Module, *values: object) -> None:
         if threading.get_ident() != self._thread:
             return
+        length = None if self._is_common else self._log_lengths.pop()
+        if length is not None and operand_log.active.log:
+            del operand_log.active.log.entries[length:]
         hook = None
         if running.call and not running.script_hook and not is_bypassed():
             hook = ScriptHook(running.call, [*tensors_of(values).values()], self._is_common)
@@ -193,4 +208,5 @@ class _Brackets:
     @compat.uncompiled
     def _end(self, module: nn.Module, *values: object) -> None:
         if threading.get_ident() == self._thread and (hook := self._begun.pop()):
-            hook.end([*tensors_of(values).values()])
+            changed = hook.end([*tensors_of(values).values()])
+            operand_log.add_changes_of_hook(hook.call, changed)

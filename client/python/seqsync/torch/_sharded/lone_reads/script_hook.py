@@ -18,7 +18,7 @@ from torch import Tensor
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.lone_reads import reads
-from seqsync.torch._sharded.tensor import ViewFamily, version_of
+from seqsync.torch._sharded.tensor import Sharded, ViewFamily, full_tensor, is_split, version_of
 from seqsync.torch._transport.memory import checksums
 
 
@@ -36,7 +36,7 @@ class ScriptHook:
     """Begins before the hook gets `tensors`. Unless `is_common`, some ranks lack the hook."""
 
     def __init__(self, call: SplitCall, tensors: list[Tensor], is_common: bool) -> None:
-        self._call = call
+        self.call = call
         self._tensors = tensors
         self._versions = list(map(version_of, tensors))
         self.copies: dict[ViewFamily, Copy] = {}
@@ -71,11 +71,15 @@ class ScriptHook:
 
     def close(self) -> None:
         running.script_hook = self._outer
-        self._call.reads.in_hook = self._outer is not None
+        self.call.reads.in_hook = self._outer is not None
         self._exit.close()
 
-    def end(self, results: list[Tensor]) -> None:
-        """Checks that all ranks change the same. The model goes on with `results`. Collective."""
+    def end(self, results: list[Tensor]) -> list[Tensor]:
+        """Checks that all ranks change the same. The model goes on with `results`. Collective.
+
+        If the ranks' operators have differed, only the values can show whether their changes do.
+        It then returns the whole tensors that the hook may have changed, for the operand log.
+        """
         written = {
             family: copy.whole
             for family, copy in self.copies.items()
@@ -87,12 +91,19 @@ class ScriptHook:
         is_common = self.is_common
         operators = [(x.name, x.line) for x in self._log[self._first_entry :]]
         try:
-            is_common &= self._call.reads.end_hook(changes, (is_common, operators))
+            is_common &= self.call.reads.end_hook(changes, (is_common, operators))
         finally:
             self.close()
-        # A hook that only reads may do so on some ranks, as for a log. No check must compare that.
-        if not (is_common or any(changes)):
+        if not is_common:  # A hook may read on some ranks only, as for a log.
             del self._log[self._first_entry :]
         for family, whole in written.items():
             with torch.set_grad_enabled(torch.is_grad_enabled() and whole.requires_grad):
                 family.root.copy_(whole)
+        if is_common or not any(changes):
+            return []
+        return [*written.values(), *(full_tensor(x) for x in results if _is_whole(x))]
+
+
+def _is_whole(x: Tensor) -> bool:
+    """Returns False for a deferred tensor too, which has no values yet."""
+    return not (type(x) is Sharded and (is_split(x) or x.compute))

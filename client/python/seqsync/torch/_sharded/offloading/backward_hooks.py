@@ -144,7 +144,7 @@ def _call_hook(call: SplitCall, hook: NodeHook, grads: Gradients, given: Gradien
             grad if result is as_given else result
             for grad, as_given, result in zip(grads, given, returned or grads, strict=True)
         )
-        script_hook.end(_tensors(results))
+        operand_log.add_changes_of_hook(call, script_hook.end(_tensors(results)))
     return results
 
 
