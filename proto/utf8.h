@@ -7,6 +7,7 @@
 #define libiconv_open iconv_open
 #define libiconv_close iconv_close
 
+#include <errno.h>
 #include <iconv.h>
 #include <stdbool.h>
 #include <stdint.h>
@@ -26,6 +27,7 @@ static inline size_t utf8_decode(const char *text, uint32_t *ret_code)
     if (*ret_code < 0x80) {
         return 1;
     }
+    const int earlier = errno; /* which a message may still need */
     iconv_t decoder = iconv_open("WCHAR_T", "UTF-8");
     if ((intptr_t)decoder == -1) {
         return 0;
@@ -38,6 +40,7 @@ static inline size_t utf8_decode(const char *text, uint32_t *ret_code)
 
     (void)iconv(decoder, &in, &in_left, &out, &out_left);
     (void)iconv_close(decoder);
+    errno = earlier;
     *ret_code = (uint32_t)code;
     return out_left == 0 && code <= UTF8_CODE_MAX ? (size_t)(in - text) : 0;
 }
