@@ -1,5 +1,7 @@
 """Orders the passes of a call. The functions here are pure, and passes.py runs their tasks.
 
+`own` is this rank's turn, or None if the rank has its result already and only serves the others.
+
 Note [Relay and replay]
 In a *relay*, a rank serves the earlier turns inside its call, and the later ones inside
 `backward()`. It returns with its own result, and the others wait until it brings the gradients:
@@ -46,13 +48,14 @@ def relay(turns: Sequence[int], own: int | None) -> Iterator[Task]:
 
 def replay(turns: Sequence[int], own: int | None, begun: Sequence[int] = ()) -> Iterator[Task]:
     """Yields the tasks of a replay. `begun` has the turn at which a relay has ended, if any."""
+    has_returned = bool(begun) and own not in turns  # in that relay
     with_graph = begun
     for turn in reversed(turns):  # backwards, so that the first turn keeps its graph
         for earlier in with_graph:
             yield Task(Do.DROP, earlier)
         yield Task(Do.FORWARD, turn)
         with_graph = [turn]
-    if own in turns or not begun:  # or else this rank has returned in the relay
+    if not has_returned:
         yield Task(Do.RETURN)
     yield from backward_passes([*turns, *begun])
 

@@ -138,6 +138,7 @@ class Passes:
             self.state.move_to(Phase.REPLAY)  # which a further backward pass would be
 
     def _run(self, task: Task, gradients: ScriptGradients) -> None:
+        """RETURN needs no work here, since the script's call has stopped before it."""
         turn = self.turns[task.turn]
         if task.do is Do.FORWARD:
             self.forward(turn)
