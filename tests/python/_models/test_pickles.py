@@ -131,8 +131,7 @@ def options_and_rules():
         assert not loaded._seqsync.context.runtime.backward.gradients.enabled
     assert_is_split(loaded)
 
-    marked, other = reloaded(list(model.layers))
-    assert wrappers(marked) and not wrappers(other)
+    assert wrappers(reloaded(model.layers)) == wrappers(model.layers)
     if has("torch", "2.12"):
         tiled = parallelize(Net(), tile_tokens=4)
         assert reloaded(tiled)._seqsync.context.runtime.tile_tokens == 4
@@ -161,9 +160,8 @@ def references():
     assert_is_split(reloaded(model))
     assert_is_split(reloaded(model.layers[0]).parent[0])
     assert_is_split(reloaded(context).module)
-    method, loaded = reloaded([Caller(model.forward), model])
+    loaded, method = reloaded([model, Caller(model.forward)])
     assert_is_split(loaded, call=method)
-    assert not any("__setstate__" in vars(x) for x in loaded.modules())
 
     shallow = copy.copy(model)
     assert vars(shallow) == vars(model)
@@ -178,6 +176,39 @@ def references():
 @pytest.mark.oldest
 def test_cycles_kept_methods_and_copies(ranks):
     ranks(references)
+
+
+class WithVersion(Net):
+    def __getstate__(self):
+        return 1, dict(vars(self))
+
+    def __setstate__(self, state):
+        super().__setstate__(state[1])
+
+
+class WithPositions(Caller):
+    def __call__(self, x):
+        return self.function(x + torch.arange(x.shape[1])[:, None] / 40)
+
+
+def own_arrangements():
+    assert_is_split(reloaded(parallelize(WithVersion())))
+
+    model = parallelize(Net())
+    model.step = model.forward
+    loaded = reloaded(model)
+    assert_is_split(loaded, call=loaded.step)
+
+    plain, model = Net(), Net()
+    register_rule(model.layers[1], "...* -> ...*", in_place=True)
+    for each in plain, model:
+        each.layers[1].forward = WithPositions(each.layers[1].forward)
+    x = torch.randn(1, 40, 8)
+    assert_close(reloaded(parallelize(model))(x), plain(x))
+
+
+def test_own_states_and_the_order_of_wrappers_stay(ranks):
+    ranks(own_arrangements)
 
 
 def in_ddp():
@@ -207,7 +238,7 @@ def test_a_context(ranks):
 
 
 def test_the_classes_and_functions_that_a_model_may_keep():
-    for module in seqsync, seqsync.torch, pickles:
+    for module in seqsync, seqsync.torch:
         for name in module.__all__:
             assert reloaded(getattr(module, name)) is getattr(module, name)
     assert isinstance(reloaded(pickles.UnaskedCache(None)), pickles.UnaskedCache)
@@ -215,5 +246,5 @@ def test_the_classes_and_functions_that_a_model_may_keep():
 
 
 def test_a_private_name_is_found():
-    for value in seqsync.torch._models.wrap.run, {"_seqsync_layer": 1}:
+    for value in seqsync.torch._models.wrap.wrap, seqsync.torch._models.family.Family:
         assert private_names(pickle.dumps(value, protocol=2))

@@ -4,13 +4,15 @@ If this fails after you have moved code, add the old name to `_released.py`.
 """
 
 import pickle
+import re
 import subprocess
 import sys
 
 import pytest
+from support.sources import SOURCES
 
 import seqsync.torch
-from seqsync.torch import _released, pickles
+from seqsync.torch import _released
 
 REPORT = "AttentionKernel Batches Compiled Gather Report Tiled Unsplit WholeOperator"
 # The private names of releases up to 0.10, apart from those that `_released.py` provides
@@ -39,7 +41,11 @@ PRIVATE = {
     "_sharded.reporting.flops": "Imbalance",
     "_split.outputs.caches": "UnaskedCache",
 }
-LATER = f"{REPORT} Imbalance NoCache UnaskedCache Withheld restore"
+# The names of `pickles.py`
+LATER = f"""{REPORT} Adapter CallMethod Imbalance Layer NoCache PlainRunContext TurnAdapter
+    UnaskedCache Withheld alibi_forward as_in_one_process as_one_window class_forward enter
+    enter_call enter_ddp enter_forward enter_generate keep_wrapped layer on_parts on_rows rotary
+    run"""
 
 
 def pickled(module, name):
@@ -62,7 +68,8 @@ def test_every_name_can_be_unpickled(ranks):
 
 
 def test_the_list_has_the_names_of_new_pickles():
-    assert sorted(pickles.__all__) == sorted(LATER.split())
+    named = re.findall(r'^@pickles.named\("(\w+)"\)', "\n".join(SOURCES.values()), re.M)
+    assert sorted(named) == sorted(LATER.split())
 
 
 def test_each_moved_module_has_its_folder():
@@ -74,7 +81,9 @@ def test_each_moved_module_has_its_folder():
 
 
 @pytest.mark.slow
-def test_a_moved_name_loads_before_the_script_has_imported_seqsync():
-    data = pickled("_modes.separate.adapter", "SeparateAdapter")
-    script = f"import pickle; print(pickle.loads({data!r}).__name__)"
-    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "Adapter\n"
+def test_names_load_before_the_script_has_imported_seqsync():
+    moved = pickled("_modes.separate.adapter", "SeparateAdapter")
+    data = [moved, *(pickled("pickles", name) for name in LATER.split())]
+    script = f"import pickle; print(*(pickle.loads(x).__qualname__ for x in {data!r}))"
+    output = subprocess.check_output([sys.executable, "-c", script], text=True)
+    assert output.split() == ["Adapter", *LATER.split()]

@@ -4,11 +4,11 @@ import pickle
 import pickletools
 import re
 
-_PRIVATE = re.compile(r"_seqsync\w*|seqsync[\w.]*[. ]_\w[\w. ]*")
+_PRIVATE = re.compile(r"_generate|_root|seqsync[\w.]*[. ]_\w[\w. ]*")
 
 
 def private_names(data):
-    """Returns the private modules, functions and attributes of seqsync that a pickle names.
+    """Returns the private modules, functions and methods of seqsync that a pickle names.
 
     The pickle must have protocol 2 or 3, for a private name in a public module to be found.
     """

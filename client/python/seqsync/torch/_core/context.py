@@ -6,7 +6,6 @@ The state behind it is in `runtime.py`, which the rest of the package uses direc
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import operator
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -29,7 +28,7 @@ from seqsync.torch._core.settings import Settings
 from seqsync.torch._core.step import Step
 from seqsync.torch._internals import compat
 from seqsync.torch._plan.mask import TOKENS_MAX, Mask, check_is_mask
-from seqsync.torch._plan.shapes import PLACEMENTS, SPLITS, WIRE_FORMATS, Layer
+from seqsync.torch._plan.shapes import PLACEMENTS, SPLITS, WIRE_FORMATS
 from seqsync.torch._plan.workload import Speeds
 
 
@@ -182,7 +181,7 @@ class Context(Settings):
             "speeds": self.speeds,
             "wire_format": self.wire_format,
             # Placements, and so the dropout masks of a resumed run, depend on the known layers.
-            "layers": [(_fields(x), count) for x, count in self.runtime.jobs.layers.items()],
+            "layers": dict(self.runtime.jobs.layers),
             # Frozen weights of these names and shapes no longer come from rank 0.
             "weight_shapes": self.runtime.weights.shapes,
             "keep_attention": self.runtime.keeps_attention,
@@ -193,10 +192,7 @@ class Context(Settings):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         options = _released.CONTEXT_DEFAULTS | state
-        layers = options.pop("layers")
-        if isinstance(layers, list):  # up to release 0.10, it is this dict
-            layers = {Layer(**fields): count for fields, count in layers}
-        self.runtime = Runtime(self, Counter(layers))
+        self.runtime = Runtime(self, Counter(options.pop("layers")))
         self.runtime.jobs.shares_streams = options.pop("same_rng", False)
         self.runtime.keeps_attention = options.pop("keep_attention", False)
         self.runtime.tile_tokens = options.pop("tile_tokens", None)
@@ -294,10 +290,6 @@ class Context(Settings):
             return
         runtime.serve_reads()
         runtime.jobs.close()
-
-
-def _fields(layer: Layer) -> dict[str, Any]:
-    return {field.name: getattr(layer, field.name) for field in dataclasses.fields(layer)}
 
 
 def check_no_process_group() -> None:

@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import NoReturn
 
 from seqsync.errors import UnsupportedError
+from seqsync.torch import pickles
 
 
+@pickles.named("NoCache")
 class NoCache:
     """Stands where a split call would return its KV cache, so that a use gives a clear error."""
 

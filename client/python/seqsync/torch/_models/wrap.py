@@ -9,7 +9,7 @@ generator: torch.compile then sees none of the wrapper's code, and still compile
 
     wrap(module, doubled)
 
-A wrapper may yield again to repeat the call.
+A wrapper may yield again to repeat the call. If a pickle stores it, it needs a name in pickles.py.
 
 If compiled code calls the module, the graph breaks there, unless the wrapper has a counterpart that
 Dynamo can trace. See `in_graphs`.
@@ -17,11 +17,8 @@ Dynamo can trace. See `in_graphs`.
 
 from __future__ import annotations
 
-import copy
 import functools
 import inspect
-import operator
-import types
 from collections.abc import Callable, Generator
 from typing import Any
 
@@ -30,6 +27,7 @@ from torch import nn
 
 from seqsync import _patches
 from seqsync._patching import patched
+from seqsync.torch import pickles
 from seqsync.torch._internals import compat, dynamo, tree
 from seqsync.torch._models.explain.counts import compiled_modules
 from seqsync.torch._models.layers import compiled_layers
@@ -37,7 +35,7 @@ from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.interop import traced
 from seqsync.torch._sharded.semantics import tracebacks
 
-_COPIED = "__module__", "__name__", "__qualname__", "__doc__"  # attributes of a wrapped method
+_COPIED = "__module__", "__name__", "__qualname__", "__doc__"  # attributes, all of which pickle
 _PYTORCH_LAYERS = (
     nn.Sequential.forward,
     nn.TransformerEncoderLayer.forward,
@@ -54,25 +52,6 @@ Traceable = Callable[[nn.Module, Method, Args, Kwargs], object]
 
 _METHOD: Arguments = (), {}  # a wrapper yields this very object to get its method
 
-# For a function that stands for a method, what makes the plain method from its bound arguments
-plain_methods: dict[Method, Callable[..., Method]] = {}
-
-
-class AddedMethod(functools.partial[object]):
-    """A method that seqsync puts on a module. A pickle gets the plain method in its place."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return operator.getitem, ([unwrapped(self)], 0)
-
-    def __copy__(self) -> AddedMethod:
-        return self
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> AddedMethod:
-        copied: Any = type(self)(self.func)
-        memo[id(self)] = copied
-        copied.__setstate__(copy.deepcopy((self.func, self.args, self.keywords, vars(self)), memo))
-        return copied  # type: ignore[no-any-return]
-
 
 def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
     """Wraps `method` once. The module's class, attributes and signature stay as they are."""
@@ -86,37 +65,22 @@ def wrap(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> None:
 
 
 def wrapped(module: nn.Module, wrapper: Wrapper, method: str = "forward") -> Method:
-    """Returns `method` inside `wrapper`, as a partial, since a deep copy would share a closure."""
+    """Returns `method` inside `wrapper`, as a partial, since a closure would not pickle."""
     inner = getattr(module, method)
-    kind = _CallMethod if method == compat.CALL_METHOD else AddedMethod
+    kind = _CallMethod if method == compat.CALL_METHOD else functools.partial
     outer = kind(run, wrapper, module, inner)
     return functools.update_wrapper(outer, inner, _COPIED, updated=())
-
-
-def unwrapped(value: Any) -> Any:
-    """Returns `value` without seqsync's wrappers, also those inside a partial of the script."""
-    if not isinstance(value, functools.partial):
-        return value
-    if isinstance(value.func, types.FunctionType) and value.func in plain_methods:
-        return plain_methods[value.func](*value.args)
-    if str(getattr(value.func, "__module__", "")).startswith("seqsync.torch._models."):
-        return unwrapped(value.args[-1]) if value.args else value  # the method that it wraps
-    args = tuple(map(unwrapped, value.args))
-    keywords = {name: unwrapped(x) for name, x in value.keywords.items()}
-    attributes = {name: unwrapped(x) for name, x in vars(value).items()}  # such as `__wrapped__`
-    rebuilt: Any = copy.copy(value)
-    rebuilt.__setstate__((unwrapped(value.func), args, keywords, attributes))
-    return rebuilt
 
 
 def follow_class(module: nn.Module) -> None:
     """Precedes the wrapping of `forward`, which would otherwise hide later patches of the class."""
     if "forward" not in vars(module) and inspect.ismethod(module.forward):
-        forward = AddedMethod(class_forward, module)
+        forward = functools.partial(class_forward, module)
         functools.update_wrapper(forward, module.forward, _COPIED, updated=())
         vars(module)["forward"] = forward
 
 
+@pickles.named("class_forward")
 @compat.never_begins_graph
 def class_forward(module: nn.Module, /, *args: object, **kwargs: object) -> object:
     """Calls the `forward` that the module's class has now."""
@@ -124,9 +88,6 @@ def class_forward(module: nn.Module, /, *args: object, **kwargs: object) -> obje
     if traced.is_enabled and forward in _PYTORCH_LAYERS:
         return _pytorch_forward(module, args, kwargs)
     return forward(module, *args, **kwargs)
-
-
-plain_methods[class_forward] = lambda module: types.MethodType(type(module).forward, module)
 
 
 def _pytorch_forward(module: nn.Module, args: Args, kwargs: Kwargs) -> object:
@@ -154,6 +115,7 @@ def is_wrapped(module: nn.Module, wrapper: Wrapper) -> bool:
     return bound_arguments[:1] == (wrapper,)
 
 
+@pickles.named("run")
 @compat.never_begins_graph
 def run(
     wrapper: Wrapper, module: nn.Module, inner: Method, /, *args: object, **kwargs: object
@@ -202,7 +164,8 @@ def _call_later(
         compat.set_compiler(present)
 
 
-class _CallMethod(AddedMethod):
+@pickles.named("CallMethod")
+class _CallMethod(functools.partial):  # type: ignore[type-arg]
     """`Module.compile` demands a code object of the method that it compiles."""
 
     __code__ = run.__code__

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import torch
 
 from seqsync import _c
+from seqsync.torch import pickles
 from seqsync.torch._plan.mask import Mask
 
 PLACEMENTS = {"auto": 0, "contiguous": 1, "zigzag": 2, "whole": 4, "measured": 5}
@@ -25,6 +26,7 @@ FLOATS = {
 SUMMABLE = FLOATS | {torch.int32: _c.I32, torch.int64: _c.I64}
 
 
+@pickles.named("Layer")
 @dataclass(frozen=True)
 class Layer:
     """The shape of one attention call."""

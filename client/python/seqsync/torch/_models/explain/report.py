@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from seqsync._messages import format_size as format_size
+from seqsync.torch import pickles
 from seqsync.torch._plan.workload import Speeds
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.reporting.flops import Imbalance
@@ -16,24 +17,28 @@ _NOTABLE_SHARE = 0.01  # of the FLOPs; the text does not explain fewer
 NOTABLE_BYTES = 512 << 10  # fewer are not worth a warning
 
 
+@pickles.named("Gather")
 class Gather(NamedTuple):
     operator: str
     source: str  # the file and the line outside PyTorch that has called it
     bytes: int
 
 
+@pickles.named("Unsplit")
 class Unsplit(NamedTuple):
     module: str
     reason: str
     calls: int
 
 
+@pickles.named("WholeOperator")
 class WholeOperator(NamedTuple):
     operator: str
     reason: str
     share: float  # of the counted FLOPs
 
 
+@pickles.named("Compiled")
 class Compiled(NamedTuple):
     function: str  # that torch.compile has captured
     stretches: int
@@ -41,6 +46,7 @@ class Compiled(NamedTuple):
     calls: int
 
 
+@pickles.named("Tiled")
 class Tiled(NamedTuple):
     function: str
     stretches: int  # that ran in tiles
@@ -48,12 +54,14 @@ class Tiled(NamedTuple):
     calls: int
 
 
+@pickles.named("AttentionKernel")
 class AttentionKernel(NamedTuple):
     name: str
     is_own_call: bool  # the script's function ran; otherwise seqsync called the kernel
     calls: int
 
 
+@pickles.named("Batches")
 class Batches(NamedTuple):
     """Those of this rank's group under SEQSYNC_SPLIT, over the whole run."""
 
@@ -67,6 +75,7 @@ class _Figures(NamedTuple):
     gathers: list[Gather]
 
 
+@pickles.named("Report")
 class Report(_Figures):
     """What `explain` returns. It unpacks into three values, and has the others as attributes."""
 

@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
+from seqsync.torch import pickles
 from seqsync.torch._sharded.operators import each_item
 
 _NAME = "l_aux"
@@ -24,6 +25,7 @@ def _refuse(*args: object, **kwargs: object) -> NoReturn:
     )
 
 
+@pickles.named("Withheld")
 class Withheld:
     """Stands for `l_aux`, so that a use gives a clear error."""
 

@@ -26,6 +26,7 @@ from torch.nn import functional as F
 
 from seqsync import _patches
 from seqsync.errors import warn
+from seqsync.torch import pickles
 from seqsync.torch._internals import compat, dynamo
 from seqsync.torch._models import wrap
 from seqsync.torch._models.call import hooks
@@ -63,6 +64,7 @@ def prepare(model: nn.Module) -> None:
             wrap.wrap(module, as_in_one_process)
 
 
+@pickles.named("as_in_one_process")
 def as_in_one_process(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps `forward`."""
     if not (running.call or running.turn) or not _may_take_fast_path(module):

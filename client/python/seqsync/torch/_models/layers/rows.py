@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from seqsync._graphs import walk
 from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.torch import pickles
 from seqsync.torch._core import streams
 from seqsync.torch._core.averaging import experts, owners
 from seqsync.torch._internals import compat, fsdp1
@@ -112,6 +113,7 @@ def is_recomputed_inside(module: nn.Module) -> bool:
     return module in _inside and compat.in_backward()
 
 
+@pickles.named("on_rows")
 def on_rows(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps `forward`."""
     with patched(running, "in_marked_module", True):

@@ -22,12 +22,13 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from seqsync._patching import patched
+from seqsync.torch import pickles
 from seqsync.torch._internals.compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.transformers import padding, script_code, sources
 from seqsync.torch._models.transformers.attention_functions import has_holes
 from seqsync.torch._models.transformers.scope import ModelScope
-from seqsync.torch._models.wrap import AddedMethod, follow_class
+from seqsync.torch._models.wrap import follow_class
 from seqsync.torch._sharded.attention.masks import Keys, MaskInfo
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.reporting import attention_memory
@@ -158,9 +159,10 @@ def prepare(module: nn.Module) -> None:
     """Installs `forward` on such a module, unless its method is already replaced."""
     if replacement_for(module) and "forward" not in vars(module):
         follow_class(module)
-        module.forward = AddedMethod(forward, module, module.forward)
+        module.forward = functools.partial(forward, module, module.forward)
 
 
+@pickles.named("alibi_forward")
 @uncompiled
 def forward(
     module: nn.Module, original: Callable[..., object], /, *args: object, **kwargs: object

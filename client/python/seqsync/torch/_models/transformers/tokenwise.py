@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from seqsync.torch import pickles
 from seqsync.torch._core.averaging.owners import shaped_weights
 from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._models.layers.rows import count_flops
@@ -105,6 +106,7 @@ def _can_run_locally(call: SplitCall, module: nn.Module) -> bool:
     return all(isinstance(p, nn.Parameter) or fsdp1.is_managed(p) for p in module.parameters())
 
 
+@pickles.named("on_parts")
 def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
     """Runs `module` on the local shards of its inputs, if it can."""
     call = running.call

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from seqsync.torch import pickles
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall
 from seqsync.torch._sharded.operators import Op
 from seqsync.torch._sharded.tensor import Sharded, is_split
@@ -14,6 +15,7 @@ from seqsync.torch._sharded.tensor import Sharded, is_split
 _UNEVEN = 1.5  # times the mean of the ranks; a rank with more is reported
 
 
+@pickles.named("Imbalance")
 class Imbalance(NamedTuple):
     share: float  # of the split FLOPs, on the rank with the most
     ranks: int

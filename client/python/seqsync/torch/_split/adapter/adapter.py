@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from seqsync._messages import SAME_CALLS
 from seqsync._patching import patched
 from seqsync.errors import Error, warn
+from seqsync.torch import pickles
 from seqsync.torch._core import streams
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
@@ -67,6 +68,7 @@ def naming_owner(group: Group, owner: int) -> Iterator[None]:
         raise
 
 
+@pickles.named("TurnAdapter")
 class TurnAdapter(Adapter):
     """Routes the calls of a model that trains in turns."""
 
@@ -89,11 +91,11 @@ class TurnAdapter(Adapter):
     def is_idle(self) -> bool:
         return not (_is_in_turn() or process.is_verifying)
 
-    def _generate(self, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
+    def run_generate(self, model: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
         """Outside a turn, it suspends nothing, since another thread may train meanwhile."""
         if self.is_idle():
             return (yield args, kwargs)
-        return (yield from super()._generate(model, args, kwargs))
+        return (yield from super().run_generate(model, args, kwargs))
 
     def comparable(self, inputs: Inputs) -> Inputs:
         return own_device.hidden_in(inputs, streams.device_of(self.context.runtime.device))
@@ -170,6 +172,7 @@ def _is_in_turn() -> bool:
     return running.turn is not None and running.turn.is_split
 
 
+@pickles.named("PlainRunContext")
 class PlainRunContext(Context):
     """Leaves each rank its weights and buffers, as the run without seqsync does."""
 

@@ -19,6 +19,7 @@ advice.py says if `auto` costs more than it helps.
 
 The others adapt PyTorch to a watched model:
 
+    pickling.py     leaves the wrappers out of its pickles and copies
     dropped.py      frees it once the script has dropped it
     twins.py        frees it at once, if it is in no wrapper
     cuda_graphs.py  compiles it without CUDA graphs

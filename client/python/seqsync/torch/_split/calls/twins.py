@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import types
 import weakref
 from typing import Any
 
@@ -21,7 +20,6 @@ from torch import nn
 
 from seqsync.torch._core.consistency import handshakes
 from seqsync.torch._internals import compat
-from seqsync.torch._models import wrap
 from seqsync.torch._split import phases
 from seqsync.torch._split.model import watched
 
@@ -49,13 +47,6 @@ def call_original(
     if module is None:
         module = twin
     return getattr(type(module), name)(module, *args, **kwargs)
-
-
-def _plain_method(original: weakref.ref[nn.Module], twin: nn.Module, name: str) -> wrap.Method:
-    return types.MethodType(getattr(type(twin), name), twin if original() is None else original())
-
-
-wrap.plain_methods[call_original] = _plain_method
 
 
 def _free(reference: weakref.ref[nn.Module]) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from seqsync.errors import UnsupportedError
+from seqsync.torch import pickles
 from seqsync.torch._internals import compat
 from seqsync.torch._models.no_cache import NoCache
 
@@ -25,6 +26,7 @@ class _NoCacheError(UnsupportedError, AttributeError):
         super().__init__("a split call keeps its past_key_values only if it gets use_cache=True")
 
 
+@pickles.named("UnaskedCache")
 class UnaskedCache:
     """Becomes the cache that `compute` returns at its first use, or without that refuses it."""
 

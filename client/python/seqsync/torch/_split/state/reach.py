@@ -43,7 +43,6 @@ import torch
 from torch import Tensor, nn
 
 from seqsync import _packages
-from seqsync.torch._core.consistency import replicas
 from seqsync.torch._core.containers import SCALARS, has_dict
 from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._split.sending import contents, objects
@@ -65,7 +64,7 @@ _OBJECTS_PER_MODULE = 16
 _WAIT_SECONDS = 600.0  # for a thread pool of the model
 
 # These attributes stay with the hooks that they stand for. transformers would add its own again.
-LASTING = "_seqsync", replicas.MARK, "_output_capturing_hooks_installed"
+LASTING = "_seqsync", "_output_capturing_hooks_installed"
 
 # These attributes mark the weights that ZeRO or FSDP1 manages.
 _MARKS_OF_SHARDING = "ds_id", "param_idx_in_group", "_hp_mapping", "_fsdp_flattened"

@@ -16,7 +16,6 @@ from torch import nn
 
 from seqsync.torch._core.containers import SCALARS, has_dict
 from seqsync.torch._internals import compat
-from seqsync.torch._models.wrap import AddedMethod
 from seqsync.torch._split.sending import contents
 from seqsync.torch._split.state import other_threads
 from seqsync.torch._split.state.script_code import is_function_of_script, names_in
@@ -69,7 +68,7 @@ class ThreadUses:
                 self.direct.add(id(x))
             if type(x) is types.MethodType:
                 pending += [x.__func__, x.__self__]
-            elif type(x) in (functools.partial, AddedMethod):
+            elif type(x) is functools.partial:
                 pending += [x.func, *x.args, *x.keywords.values()]
             elif is_function_of_script(x):
                 pending += self._add_function(x)
