@@ -64,7 +64,7 @@ static void run(const struct setting *setting, struct bench_report *report)
                          BENCH_NO_TARGET, 0);
         (void)snprintf(name, sizeof(name), "%s_of_sgemm", compute_cases[i].name);
         bench_report_add(report, name, "fraction", fractions[i], setting->rounds,
-                         target > 0 ? BENCH_AT_LEAST : BENCH_NO_TARGET, target);
+                         target > 0 ? BENCH_TIME_AT_LEAST : BENCH_NO_TARGET, target);
     }
     compute_free(compute);
 }

@@ -89,8 +89,9 @@ static void add_links(struct bench_report *report, const json_t *links)
         error = fmax(error, rate_error(link, names_slow(link, "from") || names_slow(link, "to")));
         latency_ms = fmax(latency_ms, 1e3 * number(link, "latency_seconds"));
     }
-    bench_report_add(report, "link_rate_error_max", "", &error, 1, BENCH_AT_MOST, RATE_ERROR_MAX);
-    bench_report_add(report, "link_latency_max", "ms", &latency_ms, 1, BENCH_AT_MOST, 50);
+    bench_report_add(report, "link_rate_error_max", "", &error, 1, BENCH_TIME_AT_MOST,
+                     RATE_ERROR_MAX);
+    bench_report_add(report, "link_latency_max", "ms", &latency_ms, 1, BENCH_TIME_AT_MOST, 50);
 }
 
 static void add_rows(struct bench_report *report, const json_t *shards)
@@ -123,7 +124,7 @@ static void add_job(struct bench_report *report)
     const json_t *sums =
         json_object_get(json_array_get(json_object_get(root, "shards"), SLOW), "gradients");
     double busy = number(sums, "busy_seconds") * shaped_rate(true) / number(sums, "bytes");
-    bench_report_add(report, "gradient_busy_by_link", "x", &busy, 1, BENCH_AT_MOST, 2);
+    bench_report_add(report, "gradient_busy_by_link", "x", &busy, 1, BENCH_TIME_AT_MOST, 2);
     json_decref(root);
 }
 
@@ -136,7 +137,8 @@ static void add_peers(struct bench_report *report)
         const json_t *peer = json_array_get(json_object_get(root, "nodes"), node);
         error = fmax(error, rate_error(peer, node == SLOW));
     }
-    bench_report_add(report, "peer_rate_error_max", "", &error, 1, BENCH_AT_MOST, RATE_ERROR_MAX);
+    bench_report_add(report, "peer_rate_error_max", "", &error, 1, BENCH_TIME_AT_MOST,
+                     RATE_ERROR_MAX);
     json_decref(root);
 }
 

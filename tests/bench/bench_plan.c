@@ -194,8 +194,8 @@ static void bench_packs(struct bench_report *report, uint32_t ranks, uint32_t ma
     add_row(report, what, "tokens", "max/mean", tokens, BENCH_AT_MOST, 1.10);
     add_row(report, what, "remote_kv", "of ring", ratio, BENCH_AT_MOST, ratio_target);
     (void)snprintf(name, sizeof(name), "%s_plan", what);
-    bench_report_add(report, name, "ms", ms, PACKS, ranks <= 64 ? BENCH_AT_MOST : BENCH_NO_TARGET,
-                     is_refined ? 200 : 10);
+    bench_report_add(report, name, "ms", ms, PACKS,
+                     ranks <= 64 ? BENCH_TIME_AT_MOST : BENCH_NO_TARGET, is_refined ? 200 : 10);
 }
 
 static void bench_videos(struct bench_report *report, uint32_t ranks)
@@ -271,8 +271,8 @@ static void bench_time(struct bench_report *report, const char *what, const stru
         validate_ms[p] = outcome.validate_ms;
     }
     (void)snprintf(name, sizeof(name), "plan_%s", what);
-    bench_report_add(report, name, "ms", ms, PACKS, target > 0 ? BENCH_AT_MOST : BENCH_NO_TARGET,
-                     target);
+    bench_report_add(report, name, "ms", ms, PACKS,
+                     target > 0 ? BENCH_TIME_AT_MOST : BENCH_NO_TARGET, target);
     (void)snprintf(name, sizeof(name), "validate_%s", what);
     bench_report_add(report, name, "ms", validate_ms, PACKS, BENCH_NO_TARGET, 0);
 }
@@ -292,7 +292,7 @@ static void bench_many_ranks(struct bench_report *report)
         area[p] = outcome.cost.imbalance;
     }
     add_row(report, "varlen_causal_1024", "area", "max/mean", area, BENCH_NO_TARGET, 0);
-    bench_report_add(report, "varlen_causal_1024_plan", "ms", ms, PACKS, BENCH_AT_MOST, 100);
+    bench_report_add(report, "varlen_causal_1024_plan", "ms", ms, PACKS, BENCH_TIME_AT_MOST, 100);
 }
 
 /* Documents whose ends go to their keys. Contiguous runs cut most of them at nodes. */
@@ -312,7 +312,7 @@ static void bench_loans(struct bench_report *report, uint32_t ranks, uint32_t pl
                 &setting, &outcome);
         ms[p] = outcome.plan_ms;
     }
-    bench_report_add(report, name, "ms", ms, PACKS, BENCH_AT_MOST, target);
+    bench_report_add(report, name, "ms", ms, PACKS, BENCH_TIME_AT_MOST, target);
 }
 
 /* A plan that is found again: the digest of an input of 2,048 sequences on 1,024 ranks,
@@ -354,7 +354,7 @@ static void bench_cache(struct bench_report *report)
     }
     plan_cache_deinit(&cache);
     plan_free(plan);
-    bench_report_add(report, "plan_cached", "us", us, PACKS, BENCH_AT_MOST, 50);
+    bench_report_add(report, "plan_cached", "us", us, PACKS, BENCH_TIME_AT_MOST, 50);
 }
 
 static void bench_times(struct bench_report *report)
@@ -425,7 +425,7 @@ static void bench_growth(struct bench_report *report, const struct setting *sett
     }
     double growth = ms[2] / ms[0] / 16;
     (void)snprintf(name, sizeof(name), "plan_%s_growth", what);
-    bench_report_add(report, name, "of linear", &growth, 1, BENCH_AT_MOST, 3);
+    bench_report_add(report, name, "of linear", &growth, 1, BENCH_TIME_AT_MOST, 3);
 }
 
 static void bench_many_sequences(struct bench_report *report)

@@ -124,9 +124,9 @@ static void bench_forecasts(struct bench_report *report)
     }
     for (int p = 0; p < 2; p++) {
         (void)snprintf(name, sizeof(name), "step_forecast_error_%s", placements[p]);
-        bench_report_add(report, name, "", errors[p], count[p], BENCH_AT_MOST, 0.15);
+        bench_report_add(report, name, "", errors[p], count[p], BENCH_TIME_AT_MOST, 0.15);
         (void)snprintf(name, sizeof(name), "compute_max_over_mean_%s", placements[p]);
-        bench_report_add(report, name, "", uneven[p], count[p], BENCH_AT_MOST, 1.10);
+        bench_report_add(report, name, "", uneven[p], count[p], BENCH_TIME_AT_MOST, 1.10);
         (void)snprintf(name, sizeof(name), "clock_max_over_mean_%s", placements[p]);
         bench_report_add(report, name, "", by_clock[p], count[p], BENCH_NO_TARGET, 0);
     }
@@ -222,7 +222,7 @@ static void bench_slowed(struct bench_report *report)
         end();
     }
     bench_report_add(report, "slowed_by", "x", slowed, SLOWED_ROUNDS, BENCH_NO_TARGET, 0);
-    bench_report_add(report, "slowed_steps", "", steps, SLOWED_ROUNDS, BENCH_AT_MOST, 5);
+    bench_report_add(report, "slowed_steps", "", steps, SLOWED_ROUNDS, BENCH_TIME_AT_MOST, 5);
     bench_report_add(report, "slowed_by_mean", "", after, count, BENCH_NO_TARGET, 0);
 }
 

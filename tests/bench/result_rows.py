@@ -1,13 +1,14 @@
 """The rows that benchmarks print and write as JSON, and the options that they share.
 
 A row says whether it meets its target, and whether it has regressed. Only a regression fails the
-benchmark. See "Targets and regressions" in README.md.
+benchmark, and a time never regresses. See "Targets and regressions" in README.md.
 
 It imports no other library, because `trainers` runs without PyTorch.
 """
 
 import argparse
 import json
+import math
 import os
 import platform
 import statistics
@@ -15,32 +16,44 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import NamedTuple
 
-# The spreads of figures that were recorded without one. README.md explains them.
-COUNT_SPREAD = 0.02
-ESTIMATE_SPREAD = 0.03
-TIME_SPREAD = 0.10
+COUNT_SPREAD = 0.02  # covers the rounding of a recorded figure
 
 
 class Target(NamedTuple):
-    """A goal and the figure that has been reached. A plain number is a goal without a figure."""
+    """The goal of a count or an error, and the figure that has been reached.
+
+    A plain number is a goal without a figure.
+    """
 
     goal: float | None
     reached: float | None = None
     spread: float = COUNT_SPREAD  # as a fraction of `reached`
 
 
+class TimeTarget(NamedTuple):
+    """The same for a time or a rate. It depends on the machine, so a miss fails no benchmark."""
+
+    goal: float | None
+    reached: float | None = None
+
+
 def verdict(value, target, is_minimum=False):
     """The keys of a row that judge its value. None and NaN fail every comparison."""
-    goal, reached, spread = target if isinstance(target, Target) else Target(target)
+    if not isinstance(target, Target | TimeTarget):
+        target = Target(target)
+    goal, reached = target.goal, target.reached
+    spread = None
 
     def is_within(limit):
         return value is not None and (value >= limit if is_minimum else value <= limit)
 
     ok = None if goal is None else is_within(goal)
-    if reached is None:
-        spread = None
+    if isinstance(target, TimeTarget):
+        regressed = value is None or math.isnan(value)
+    elif reached is None:
         regressed = value is None or ok is False
     else:
+        spread = target.spread
         margin = abs(reached) * spread
         regressed = not is_within(reached - margin if is_minimum else reached + margin)
     return {
@@ -49,6 +62,7 @@ def verdict(value, target, is_minimum=False):
         "reached": reached,
         "reached_spread": spread,
         "regressed": regressed,
+        "is_time": isinstance(target, TimeTarget),
     }
 
 
@@ -78,14 +92,17 @@ def ratio_row(name, values, references, target=None):
 
 
 def verdict_text(each):
-    if each["target"] is None and each["reached"] is None:
-        return ""
-    text = ""
+    parts = []
     if each["target"] is not None:
-        text += f"target {each['target']:g}, {'met' if each['ok'] else 'missed'}; "
+        parts.append(f"target {each['target']:g}, {'met' if each['ok'] else 'missed'}")
     if each["reached"] is not None:
-        text += f"reached {each['reached']:g} ± {each['reached_spread']:.0%}, "
-    return text + ("REGRESSED" if each["regressed"] else "no regression")
+        spread = "" if each["is_time"] else f" ± {each['reached_spread']:.0%}"
+        parts.append(f"reached {each['reached']:g}{spread}")
+    if each["regressed"]:
+        parts.append("REGRESSED")
+    elif parts and not each["is_time"]:
+        parts.append("no regression")
+    return "; ".join(parts)
 
 
 def regressions(rows):

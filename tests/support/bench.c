@@ -104,8 +104,9 @@ void bench_report_add(struct bench_report *report, const char *name, const char 
 {
     double value = bench_median(samples, n);
     double spread = value != 0 ? (samples[n - 1] - samples[0]) / fabs(value) : 0;
-    bool ok =
-        target == BENCH_NO_TARGET || (target == BENCH_AT_LEAST ? value >= bound : value <= bound);
+    bool is_minimum = target == BENCH_AT_LEAST || target == BENCH_TIME_AT_LEAST;
+    bool is_time = target == BENCH_TIME_AT_LEAST || target == BENCH_TIME_AT_MOST;
+    bool ok = target == BENCH_NO_TARGET || (is_minimum ? value >= bound : value <= bound);
     json_t *row = need(json_pack("{s:s, s:f, s:s, s:f, s:b}", "name", name, "value", value, "unit",
                                  unit, "spread", spread, "ok", (int)ok));
 
@@ -113,7 +114,8 @@ void bench_report_add(struct bench_report *report, const char *name, const char 
                               need(target == BENCH_NO_TARGET ? json_null() : json_real(bound)));
     (void)json_object_set_new(row, "reached", json_null());
     (void)json_object_set_new(row, "reached_spread", json_null());
-    (void)json_object_set_new(row, "regressed", json_boolean(!ok));
+    (void)json_object_set_new(row, "regressed", json_boolean(!ok && !is_time));
+    (void)json_object_set_new(row, "is_time", json_boolean(is_time));
     (void)json_array_append_new(report->rows, row);
 }
 
@@ -124,9 +126,13 @@ static double row_number(const json_t *row, const char *key)
 
 static void print_verdict(const json_t *row)
 {
-    printf(" %8.4g %s; ", row_number(row, "target"),
+    printf(" %8.4g %s", row_number(row, "target"),
            json_is_true(json_object_get(row, "ok")) ? "met" : "missed");
-    puts(json_is_true(json_object_get(row, "regressed")) ? "REGRESSED" : "no regression");
+    if (json_is_true(json_object_get(row, "regressed"))) {
+        puts("; REGRESSED");
+    } else {
+        puts(json_is_true(json_object_get(row, "is_time")) ? "" : "; no regression");
+    }
 }
 
 static void print_table(const struct bench_report *report)

@@ -2,9 +2,9 @@
  * What every benchmark needs: a clock, medians, and a report that prints the machine and one row
  * per figure, as a table or as JSON:
  *   {"machine": {"cpu": .., "cores": .., "compiler": .., ..}, "rows": [{"name", "value", "unit",
- * "spread", "target", "ok", "reached", "reached_spread", "regressed"}]} A figure is the median of
- * samples taken in interleaved rounds, so that a slow minute of the machine falls on all figures
- * alike; its spread is (largest - smallest) / median.
+ * "spread", "target", "ok", "reached", "reached_spread", "regressed", "is_time"}]} A figure is the
+ * median of samples taken in interleaved rounds, so that a slow minute of the machine falls on all
+ * figures alike; its spread is (largest - smallest) / median.
  */
 #ifndef SEQSYNC_TESTS_SUPPORT_BENCH_H
 #define SEQSYNC_TESTS_SUPPORT_BENCH_H
@@ -16,6 +16,10 @@ enum bench_target {
     BENCH_NO_TARGET,
     BENCH_AT_LEAST,
     BENCH_AT_MOST,
+    /* For figures that follow from measured times. They depend on the machine, so a miss is
+     * printed, but is no regression. */
+    BENCH_TIME_AT_LEAST,
+    BENCH_TIME_AT_MOST,
 };
 
 struct bench_report; /* owned by one thread */

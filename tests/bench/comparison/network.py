@@ -12,7 +12,7 @@ from hosts import Hosts, Refused
 from measure import Measured, busy_share, enter, interleave, workshop
 from node import KIB, MIB, TOKENS
 from processes import Failed
-from result_rows import Target
+from result_rows import TimeTarget
 
 GBIT = 10**9
 SIZE = 64 * MIB
@@ -22,7 +22,6 @@ OURS = (("seqsync", True, ""), ("plaintext", False, "_plaintext"))
 # Send buffers of bare TCP, of which the faster counts. Larger ones, as Linux chooses by itself, are
 # slower: acknowledgements wait behind the data that goes their way.
 TCP_BUFFERS = {"tcp-small": 96 * KIB, "tcp-large": 256 * KIB}
-SPREAD = 0.22  # of the figures that the processors limit: at 10 Gbit/s, and with 8 hosts
 # The figures that 8 hosts have reached at 1 Gbit/s. With fewer, the link is the limit.
 OF_BOUND = {(8, "seqsync"): 0.81, (8, "plaintext"): 0.948}
 OF_GLOO = {(8, "seqsync"): 0.86}
@@ -116,7 +115,7 @@ def all_reduce(comparison, count, rate):
     bound = bound_seconds(count, rate)
     for who in ("seqsync", "plaintext", "openmpi", "gloo", "tcp"):
         has_target = who in ("seqsync", "plaintext") and rate == GBIT
-        target = Target(0.94, OF_BOUND.get((count, who)), SPREAD) if has_target else None
+        target = TimeTarget(0.94, OF_BOUND.get((count, who))) if has_target else None
         if measured.has(who):
             fractions = [bound / seconds for seconds in measured.seconds[who]]
             comparison.rows.add(f"{name}_of_bound_{who}", "fraction", fractions, at_least=target)
@@ -124,13 +123,13 @@ def all_reduce(comparison, count, rate):
             comparison.rows.missing(f"{name}_of_bound_{who}", "fraction", measured.why(who), target)
     if busy:
         comparison.rows.add(f"{name}_busy_processors", "fraction", busy)
-    target = Target(0.6, 0.68, SPREAD) if ciphers else None
+    target = TimeTarget(0.6, 0.68) if ciphers else None
     comparison.versus(f"{name}_vs_plaintext", measured, "plaintext", at_least=target)
     for who, keys, suffix in OURS:
         if rate == GBIT:
-            target = Target(0.98, OF_GLOO.get((count, who)), SPREAD)
+            target = TimeTarget(0.98, OF_GLOO.get((count, who)))
         else:
-            target = Target(1.0, 0.80, SPREAD) if count == 4 and not keys else None
+            target = TimeTarget(1.0, 0.80) if count == 4 and not keys else None
         comparison.versus(f"{name}{suffix}_vs_gloo", measured, "gloo", at_least=target, ours=who)
         comparison.versus(f"{name}{suffix}_vs_openmpi", measured, "openmpi", ours=who)
     if limits:
@@ -141,9 +140,7 @@ def all_reduce(comparison, count, rate):
 
 def add_fast_rows(comparison, name, measured):
     """Two hosts at 10 Gbit/s: against TLS, with another OpenSSL, and against the better peer."""
-    comparison.versus(
-        f"{name}_vs_gloo_tls", measured, "gloo_tls", at_least=Target(1.0, 2.22, SPREAD)
-    )
+    comparison.versus(f"{name}_vs_gloo_tls", measured, "gloo_tls", at_least=TimeTarget(1.0, 2.22))
     if comparison.options.libcrypto:
         comparison.versus(f"{name}_libcrypto_vs_plaintext", measured, "plaintext", ours="libcrypto")
         if measured.has("gloo_tls"):
@@ -160,7 +157,7 @@ def add_fast_rows(comparison, name, measured):
         f"{name}_plaintext_vs_better_peer",
         measured,
         best,
-        at_least=Target(1.2, 1.06, SPREAD),
+        at_least=TimeTarget(1.2, 1.06),
         ours="plaintext",
         remark=remark,
     )
@@ -213,14 +210,19 @@ def two_workers_a_host(comparison, count):
             f"{name}_of_one_worker",
             measured.seconds["seqsync"],
             measured.seconds["one-a-host"],
-            at_most=1.05,
+            at_most=TimeTarget(1.05),
         )
     else:
         comparison.rows.missing(
-            f"{name}_of_one_worker", "x", measured.why("seqsync", "one-a-host"), at_most=1.05
+            f"{name}_of_one_worker",
+            "x",
+            measured.why("seqsync", "one-a-host"),
+            at_most=TimeTarget(1.05),
         )
     for who, _, suffix in OURS:
-        comparison.versus(f"{name}{suffix}_vs_gloo", measured, "gloo", at_least=1, ours=who)
+        comparison.versus(
+            f"{name}{suffix}_vs_gloo", measured, "gloo", at_least=TimeTarget(1), ours=who
+        )
 
 
 # ---- torch.distributed ----
@@ -250,9 +252,7 @@ def torch_all_reduce(comparison, workers):
         measured = unmeasured(error)
     comparison.rates(name, measured)
     for who, keys, suffix in OURS:
-        target = (
-            None if keys else {1: Target(0.9, 0.72, SPREAD), 2: Target(1.2, 1.19, SPREAD)}[workers]
-        )
+        target = None if keys else {1: TimeTarget(0.9, 0.72), 2: TimeTarget(1.2, 1.19)}[workers]
         comparison.versus(f"{name}{suffix}_vs_gloo", measured, "gloo", at_least=target, ours=who)
 
 
@@ -287,7 +287,7 @@ def wire_formats(comparison):
                     f"wire_{wire}{suffix}_vs_f32",
                     measured,
                     "f32" + suffix,
-                    at_least=target,
+                    at_least=TimeTarget(target),
                     ours=wire + suffix,
                 )
 
@@ -305,7 +305,7 @@ def checksums_at(comparison, rate, rounds):
     """Against daemons without checksums. Both are plaintext, since with keys there are none."""
     name = f"checksums_of_{rate // GBIT}gbit"
     # At 10 Gbit/s, runs on two machines have lost 6 and 10 %.
-    target = Target(0.03, reached=0.06, spread=0.67) if rate > GBIT else 0.03
+    target = TimeTarget(0.03, reached=0.06) if rate > GBIT else TimeTarget(0.03)
     try:
         with several_hosts(comparison, 2, rate, 1) as place:
             entrants, failures = enter(
@@ -390,13 +390,13 @@ def exchange(comparison):
         rate_row = f"exchange_hosts_2_1gbit{suffix}_of_line_rate"
         off_row = f"exchange_hosts_2{suffix}_moved_but_not_planned"
         if failure:
-            comparison.rows.missing(rate_row, "fraction", failure, at_least=0.9)
+            comparison.rows.missing(rate_row, "fraction", failure, at_least=TimeTarget(0.9))
             comparison.rows.missing(off_row, "bytes", failure, at_most=0)
             continue
         shares = [
             received / seconds / comparison.line_rates[GBIT] for received, seconds, _ in turns[who]
         ]
-        comparison.rows.add(rate_row, "fraction", shares, at_least=0.9)
+        comparison.rows.add(rate_row, "fraction", shares, at_least=TimeTarget(0.9))
         off = [abs(moved - planned) for moved, planned in counts[who]]
         comparison.rows.add(off_row, "bytes", off, at_most=0, value=max(off))
         comparison.rows.add(

@@ -3,24 +3,27 @@
 import contenders
 from measure import Measured, enter, interleave, workshop
 from processes import Failed
-from result_rows import Target
+from result_rows import TimeTarget
 
 KIB, MIB = 1024, 1024 * 1024
 SMALL_MAX = 4 * KIB
 MEMORY_SHARE = 0.5  # of what is free, for the buffers of all contenders
 TOKENS = 32 * KIB
 OF_LIMIT = 0.83
-OF_BASELINE = 0.95  # "no slower", with room for the scatter between two runs of one build
-SPREAD = 0.2  # of the figures that have been reached, which are the lower of 64 and 256 MiB
+OF_BASELINE = TimeTarget(
+    0.95
+)  # "no slower", with room for the scatter between two runs of one build
+LATENCY = TimeTarget(15e-6)
+LATENCY_OF_GLOO = TimeTarget(0.2)
 # How many times as fast as whom, {workers: [(smallest size, {contender: times})]}.
 TARGETS = {
     2: [
         (
             64 * MIB,
             {
-                "openmpi": Target(3.2, 5.0, SPREAD),
-                "gloo": Target(4, 6.2, SPREAD),
-                "limit": Target(OF_LIMIT, 0.98, SPREAD),
+                "openmpi": TimeTarget(3.2, 5.0),
+                "gloo": TimeTarget(4, 6.2),
+                "limit": TimeTarget(OF_LIMIT, 0.98),
             },
         ),
         (16 * MIB, {"openmpi": 1.6, "gloo": 4}),
@@ -30,9 +33,9 @@ TARGETS = {
         (
             64 * MIB,
             {
-                "openmpi": Target(4, 13.6, SPREAD),
-                "gloo": Target(4, 10.3, SPREAD),
-                "limit": Target(OF_LIMIT, 1.06, SPREAD),
+                "openmpi": TimeTarget(4, 13.6),
+                "gloo": TimeTarget(4, 10.3),
+                "limit": TimeTarget(OF_LIMIT, 1.06),
             },
         ),
         (16 * MIB, {"openmpi": 3, "gloo": 4}),
@@ -113,15 +116,20 @@ def add_rows(comparison, name, workers, size, measured):
 
 def add_small_rows(rows, name, measured):
     if measured.has("seqsync"):
-        rows.add(f"{name}_latency", "s", measured.seconds["seqsync"], at_most=15e-6)
+        rows.add(f"{name}_latency", "s", measured.seconds["seqsync"], at_most=LATENCY)
     else:
-        rows.missing(f"{name}_latency", "s", measured.why("seqsync"), at_most=15e-6)
+        rows.missing(f"{name}_latency", "s", measured.why("seqsync"), at_most=LATENCY)
     if measured.has("seqsync", "gloo"):
         rows.ratio(
-            f"{name}_of_gloo", measured.seconds["seqsync"], measured.seconds["gloo"], at_most=0.2
+            f"{name}_of_gloo",
+            measured.seconds["seqsync"],
+            measured.seconds["gloo"],
+            at_most=LATENCY_OF_GLOO,
         )
     else:
-        rows.missing(f"{name}_of_gloo", "x", measured.why("seqsync", "gloo"), at_most=0.2)
+        rows.missing(
+            f"{name}_of_gloo", "x", measured.why("seqsync", "gloo"), at_most=LATENCY_OF_GLOO
+        )
 
 
 def exchange(comparison):

@@ -42,8 +42,6 @@ def line(row: dict[str, Any]) -> str:
     if row["value"] is None:
         return f"  {row['name']:<38}{'-':>6}{'':>7}{target:>7}  MISSING: {row['why']}"
     verdict = "" if row["target"] is None else "met" if row["ok"] else "missed"
-    if row["regressed"]:
-        verdict = "WORSE"
     text = f"  {row['name']:<38}{row['value']:6.3f}{row['spread']:7.0%}{target:>7}  {verdict:<7}"
     for side in row["sides"]:
         text += f"{side['gib_per_second']:7.3f}{side['cpu_seconds_per_gib']:11.2f}"

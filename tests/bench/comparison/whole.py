@@ -6,9 +6,10 @@ import statistics
 
 from measure import workshop
 from processes import Failed
-from result_rows import Target
+from result_rows import TimeTarget
 
-SPEEDUP = Target(1.9, reached=1.10, spread=0.05)  # the goal is 0.95 of twice
+SPEEDUP = TimeTarget(1.9, reached=1.10)  # the goal is 0.95 of twice
+EXPOSED_WAIT = TimeTarget(0.03)
 
 
 def training(comparison):
@@ -30,7 +31,7 @@ def training(comparison):
             kept_off.append(kept_off_share(summary))
     except Failed as error:
         rows.missing(speedup, "x", str(error), at_least=SPEEDUP)
-        rows.missing(exposed, "fraction", str(error), at_most=0.03)
+        rows.missing(exposed, "fraction", str(error), at_most=EXPOSED_WAIT)
         return
     rows.add("training_16384_tokens_step_seconds_1_worker", "s", seconds[1])
     rows.add("training_16384_tokens_step_seconds_2_workers", "s", seconds[2])
@@ -42,7 +43,7 @@ def training(comparison):
         at_least=SPEEDUP,
         remark=machine_speedup(comparison, seconds[1]) if missed else None,
     )
-    rows.add(exposed, "fraction", waits, at_most=0.03)
+    rows.add(exposed, "fraction", waits, at_most=EXPOSED_WAIT)
     rows.add("training_16384_tokens_kept_off_processors", "fraction", kept_off)
 
 

@@ -23,14 +23,23 @@ import torch
 from comparison import hosts
 from gradient_sums.held_out import loss
 from gradient_sums.links import codecs, distant, hsdp
-from result_rows import Target, argument_parser, at_least, exact_row, finish, print_rows, ratio_row
+from result_rows import (
+    Target,
+    TimeTarget,
+    argument_parser,
+    at_least,
+    exact_row,
+    finish,
+    print_rows,
+    ratio_row,
+)
 
 LENGTHS = {"split": 256, "short": 64}
 TIME_TARGETS = {
-    ("one node", "split"): Target(1.0, reached=0.99, spread=0.12),
-    ("one node", "short"): Target(1.0, reached=0.97, spread=0.09),
-    ("two hosts", "split"): Target(1.0, reached=1.014, spread=0.14),
-    ("two hosts", "short"): Target(1.0, reached=0.90, spread=0.07),
+    ("one node", "split"): TimeTarget(1.0, reached=0.99),
+    ("one node", "short"): TimeTarget(1.0, reached=0.97),
+    ("two hosts", "split"): TimeTarget(1.0, reached=1.014),
+    ("two hosts", "short"): TimeTarget(1.0, reached=0.90),
 }
 STEPS = 7
 DEADLINE_S = 1800

@@ -13,7 +13,7 @@ from comparison.distant_hosts import DistantHosts
 from comparison.hosts import Hosts
 from gradient_sums.jobs import Contender, Job, Step
 from gradient_sums.settings import LOG_ENDINGS, daemon_variables
-from result_rows import Target, exact_row, ratio_row
+from result_rows import Target, TimeTarget, exact_row, ratio_row
 
 SHORT_TOKENS, SPLIT_TOKENS = 64, 256
 GLOO, HOOK = "Gloo", "Gloo with the bf16 hook"
@@ -29,9 +29,12 @@ RATES = {"1 Gbit/s": (GIGABIT, 3), "100 Mbit/s": (GIGABIT // 10, 1)}
 # The hosts, and the ranks on each
 LAYOUTS = {"2 hosts": (2, 1), "2 hosts of 2 ranks": (2, 2), "4 hosts": (4, 1)}
 
-DISTANT_TARGET = 1.3
+DISTANT_TARGET = TimeTarget(1.3)
 BYTES_TARGETS = {"bf16": 0.51, "int8": 0.27}
-INT8_TARGETS = {("2 hosts", "100 Mbit/s"): 0.65, ("2 hosts", "1 Gbit/s"): 0.95}
+INT8_TARGETS = {
+    ("2 hosts", "100 Mbit/s"): TimeTarget(0.65),
+    ("2 hosts", "1 Gbit/s"): TimeTarget(0.95),
+}
 HSDP_TARGET = Target(1.0, reached=1.0004)  # seqsync's control messages cross the link too
 # Of the change of the weights, relative to that in the plain run
 MOST_DIFFERENCES = {"exact": 1e-4, "bf16": 4e-3, "int8": 2e-2, "split": 1e-4}

@@ -7,7 +7,7 @@ median of the rounds' ratios.
 import time
 
 import torch
-from result_rows import TIME_SPREAD, Target, ratio_row
+from result_rows import TimeTarget, ratio_row
 
 from lean_layers.ladder import RUNGS, Rung
 from lean_layers.models import on_ranks
@@ -17,8 +17,8 @@ HEAD_DIM = 32
 TILE_TOKENS = 512
 WARM_UP_STEPS = 2
 # The figures are those of the worse model and transport.
-TILES_TARGET = Target(1.15, reached=1.04, spread=TIME_SPREAD)
-ATTENTION_TARGET = Target(0.85, reached=0.85, spread=TIME_SPREAD)
+TILES_TARGET = TimeTarget(1.15, reached=1.04)
+ATTENTION_TARGET = TimeTarget(0.85, reached=0.85)
 
 
 def _step_seconds(family, model, tokens):

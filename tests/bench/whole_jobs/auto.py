@@ -14,7 +14,7 @@ from whole_jobs.scaling import USABLE_BYTES
 
 GAPS = 1 / 3  # of the longest call's memory, that a GPU has in addition for the allocator
 PREDICTION_GOAL = 1.3
-PREDICTIONS_REACHED = {"fsdp2": 2.03}  # with the default options
+PREDICTIONS_REACHED = {"fsdp2": 2.05, "wan": 2.09}  # with the default options
 LENGTH_GOAL = 0.95
 WHOLE = "whole calls"
 
