@@ -16,6 +16,7 @@ from in_turns.job import Job
 from numpy.linalg import norm
 from result_rows import (
     Target,
+    TimeTarget,
     argument_parser,
     at_least,
     exact_row,
@@ -52,21 +53,21 @@ WORKLOADS = {
 }
 PHASES = {"validation": "short validation", "decoding": "a script's own decoding loop"}
 PHASE_REPEATS = 8
-PHASE_TARGETS = {"validation": Target(1.1), "decoding": Target(1.1, reached=1.401, spread=0.05)}
+PHASE_TARGET = TimeTarget(1.1)
+WEIGHT_TARGETS = {"auto": TimeTarget(1.5), "split": TimeTarget(6)}
+# seqsync counts activations in the turns 1 to 4, and then in turn 8, which is in the fourth step.
+WEIGHT_WARM_UP, WEIGHT_STEPS = 4, 3
 SPLITS = {"auto": "auto", "split": "=2"}  # the kinds of jobs under the variable, and their labels
 PEERS = {"plain": "the plain run", "sorted": "sorted batches", "ulysses": "Ulysses"}
 TIME_TARGETS = {
-    ("auto", "mixed", "plain"): Target(0.8, reached=0.703, spread=0.07),
-    ("auto", "mixed", "ulysses"): Target(1.0, reached=0.925, spread=0.08),
-    ("auto", "equal", "plain"): Target(1.03, reached=1.015, spread=0.06),
-    ("auto", "short", "plain"): Target(1.03, reached=1.031, spread=0.05),
-    ("split", "mixed", "plain"): Target(0.7, reached=0.713, spread=0.06),
-    ("split", "equal", "plain"): Target(1.11, reached=0.826, spread=0.05),
-    ("split", "short", "plain"): Target(1.03, reached=1.022, spread=0.05),
-    ("split", "mixed", "sorted"): Target(None, reached=1.187, spread=0.05),
-    ("split", "mixed", "ulysses"): Target(None, reached=0.934, spread=0.08),
-    ("split", "equal", "ulysses"): Target(1.0, reached=0.714, spread=0.13),
-    ("split", "short", "ulysses"): Target(None, reached=0.768, spread=0.05),
+    ("auto", "mixed", "plain"): TimeTarget(0.8),
+    ("auto", "mixed", "ulysses"): TimeTarget(0.9),
+    ("auto", "equal", "plain"): TimeTarget(1.03),
+    ("auto", "short", "plain"): TimeTarget(1.03),
+    ("split", "mixed", "plain"): TimeTarget(0.7),
+    ("split", "equal", "plain"): TimeTarget(1.11),
+    ("split", "short", "plain"): TimeTarget(1.03),
+    ("split", "equal", "ulysses"): TimeTarget(1.0),
 }
 MEMORY_TARGETS = {2: Target(0.6, reached=0.52), 4: Target(0.33, reached=0.266)}
 LARGEST_ERROR = 1e-5
@@ -129,7 +130,24 @@ def phase_rows(phases: list[str], rounds: int) -> Rows:
 
     for kind, phase in itertools.product(SPLITS, phases):
         name = f"{SPLITS[kind]}: CPU time over the plain run, {PHASES[phase]}"
-        yield ratio_row(name, seconds[phase, kind], seconds[phase, "plain"], PHASE_TARGETS[phase])
+        yield ratio_row(name, seconds[phase, kind], seconds[phase, "plain"], PHASE_TARGET)
+
+
+def weight_rows() -> Rows:
+    """Times a model with many small weights. Its steps are long, so each one counts as a round."""
+    seconds = collections.defaultdict(list)
+    with contextlib.ExitStack() as stack:
+        jobs = {kind: Job(stack, kind, 2, name="small_weights.py") for kind in (*SPLITS, "plain")}
+        for _, kind in itertools.product(range(WEIGHT_WARM_UP + WEIGHT_STEPS), jobs):
+            seconds[kind].append(jobs[kind].phase("training"))
+        yield from error_rows("the small weights' change", jobs)
+
+    for kind, each in seconds.items():
+        print(f"small weights, {kind}:", *(f"{x:.2f}" for x in each), "CPU s in the steps")
+    for kind, target in WEIGHT_TARGETS.items():
+        name = f"{SPLITS[kind]}: CPU time over the plain run, 20,000 small weights"
+        timed = (seconds[each][WEIGHT_WARM_UP:] for each in (kind, "plain"))
+        yield ratio_row(name, *timed, target)
 
 
 def error_rows(title: str, jobs: dict[str, Job]) -> Rows:
@@ -158,7 +176,7 @@ def memory_rows() -> Rows:
 
 
 def main() -> int:
-    choices = [*WORKLOADS, *PHASES, "memory"]
+    choices = [*WORKLOADS, *PHASES, "weights", "memory"]
     parser = argument_parser("turns", __doc__)
     parser.add_argument("--part", action="extend", nargs="+", choices=choices)
     parser.add_argument("--rounds", type=at_least(1), default=3)
@@ -169,6 +187,8 @@ def main() -> int:
         rows += print_rows(time_rows(timed, args.rounds))
     if phases := [part for part in PHASES if part in parts]:
         rows += print_rows(phase_rows(phases, args.rounds))
+    if "weights" in parts:
+        rows += print_rows(weight_rows())
     if "memory" in parts:
         rows += print_rows(memory_rows())
     versions = versions_of("torch", "accelerate", "diffusers", "deepspeed")

@@ -59,7 +59,7 @@ class Job:
         return max(self._ask((frames, seed, learning_rate)))
 
     def phase(self, name: str) -> float:
-        """Runs a phase of recognize.py, and returns the CPU seconds of all ranks."""
+        """Runs a phase of the script, and returns the CPU seconds of all ranks."""
         return sum(self._ask(name))
 
     def finish(self) -> Result:
