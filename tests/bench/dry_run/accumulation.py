@@ -13,10 +13,10 @@ from unittest import mock
 
 import numpy
 import torch
-from result_rows import Target, exact_row
+from result_rows import TimeTarget, exact_row
 
-from dry_run import ranks, turns, workloads
-from dry_run.workloads import GROUP, HOST_SPREAD, K
+from dry_run import ranks, steady, turns, workloads
+from dry_run.workloads import GROUP, K
 from seqsync.torch._internals import tree
 from seqsync.torch._split.calls import beginning, fitting_facts, skipping
 from seqsync.torch._split.decision import agreement
@@ -28,15 +28,15 @@ IN_TURNS = 4 * K, 16 * K, 32 * K
 MICRO_BATCHES = 480  # of each rank
 # By the longest document and the accumulation
 TARGETS = {
-    (8 * K, 4): Target(1.03, 1.065, HOST_SPREAD),
-    (8 * K, 8): Target(1.03, 1.07, HOST_SPREAD),
-    (8 * K, 16): Target(1.03, 1.079, HOST_SPREAD),
-    (16 * K, 4): Target(1.03, 1.097, HOST_SPREAD),
-    (16 * K, 8): Target(1.03, 1.061, HOST_SPREAD),
-    (16 * K, 16): Target(1.03, 1.065, HOST_SPREAD),
-    (32 * K, 4): Target(0.67, 0.828, HOST_SPREAD),
-    (32 * K, 8): Target(0.76, 0.934, HOST_SPREAD),
-    (32 * K, 16): Target(0.91, 1.073, HOST_SPREAD),
+    (8 * K, 4): TimeTarget(1.03),
+    (8 * K, 8): TimeTarget(1.03),
+    (8 * K, 16): TimeTarget(1.03),
+    (16 * K, 4): TimeTarget(1.03),
+    (16 * K, 8): TimeTarget(1.03),
+    (16 * K, 16): TimeTarget(1.03),
+    (32 * K, 4): TimeTarget(0.67),
+    (32 * K, 8): TimeTarget(0.76),
+    (32 * K, 16): TimeTarget(0.91),
 }
 COMPARISON = workloads.Comparison(
     workloads.Documents(),
@@ -63,13 +63,21 @@ class Times(NamedTuple):
 
 
 def run(name):
-    plain, token_bytes = turns.plain_seconds(COMPARISON)
+    plain, factors, token_bytes = turns.plain_run(COMPARISON)
     job = turns.job_of(COMPARISON, [workloads.one_long(tokens, 16) for tokens in IN_TURNS])
     train = functools.partial(_trace_and_route, token_bytes)
     traced, routes = zip(*ranks.run(job, train=train, memory_mib=turns.H100_MIB), strict=True)
-    seconds = [turns.seconds_of(job, by_rank) for by_rank in zip(*traced, strict=True)]
+    yield steady.row(name, sum(x.early_work for steps in traced for x in steps))
+    for speed, factor in factors.items():
+        seconds_of = functools.partial(turns.seconds_of, job, host_factor=factor)
+        without = Times(list(map(seconds_of, plain.values())), [])
+        seconds = list(map(seconds_of, zip(*traced, strict=True)))
+        yield from _rows(f"{name}, {speed} host", routes[0], without, seconds)
+
+
+def _rows(name, routes, without, seconds):
+    """`seconds` are those of the traced steps with the variable."""
     count = len(IN_TURNS)
-    without = Times(list(plain.values()), [])
     shortest = seconds[count]  # which follows each traced turn, on the other ranks
     with_auto = Times(seconds[count:], [x - shortest for x in seconds[:count]])
     print(f"whole {WHOLE}: {numpy.round(with_auto.whole, 2)} s, plain {numpy.round(without[0], 2)}")
@@ -77,18 +85,18 @@ def run(name):
     for (longest, accumulation), target in TARGETS.items():
         batches = _draw(longest)
         title = f"{name}: documents up to {longest // K}k, accumulation {accumulation}"
-        met = [route for route in routes[0][longest, accumulation] if route]
+        met = [route for route in routes[longest, accumulation] if route]
         split = sum(size > 1 for route in met for size in route)
         print(f"{title}: {len(met)} meetings and {split} turns in {len(batches)} micro-batches")
         before = _seconds(batches, [None] * len(batches), accumulation, without)
-        in_trainer = _seconds(batches, routes[0][longest, accumulation], accumulation, with_auto)
-        in_own_loop = _seconds(batches, routes[0][longest, 1], accumulation, with_auto)
+        in_trainer = _seconds(batches, routes[longest, accumulation], accumulation, with_auto)
+        in_own_loop = _seconds(batches, routes[longest, 1], accumulation, with_auto)
         yield exact_row(
             f"{title}, Trainer over the plain run", in_trainer / before, "ratio", target
         )
         yield exact_row(f"{title}, another loop over that", in_own_loop / before, "ratio")
     for longest in sorted({longest for longest, _ in TARGETS}):
-        ratio = _ratio_if_both_meet(_draw(longest), routes[0][longest, 1], without, with_auto)
+        ratio = _ratio_if_both_meet(_draw(longest), routes[longest, 1], without, with_auto)
         title = f"{name}: documents up to {longest // K}k, a loop that meets at every call anyway"
         yield exact_row(title, ratio, "ratio")
 
@@ -122,11 +130,11 @@ def _seconds(batches, routes, accumulation, times):
 
 
 def _trace_and_route(token_bytes, job):
-    with turns.split_model(COMPARISON, token_bytes, job) as model:
+    with turns.split_model(COMPARISON, token_bytes, job) as train:
         with mock.patch.dict(os.environ, SEQSYNC_SPLIT_ABOVE="16"):
-            traced = turns.train(job, model)
+            traced = train(job)
         whole = dataclasses.replace(job, batches=[(x,) * GROUP for x in WHOLE], warm_up=0)
-        traced += turns.train(whole, model)
+        traced += train(whole)
         if torch.distributed.get_rank():
             return traced, None
         (watching,) = watched.models()

@@ -15,10 +15,11 @@ PCIE = 25e9
 KERNEL_SECONDS = 3e-6
 TRANSFER_SECONDS = 20e-6
 PLAN_SECONDS = 0.25  # of the host, for one of cuDNN's graphs
-LAUNCH_SECONDS = 15e-6  # of the host, for a kernel of a plain model; see host.py
+HOSTS = {"fast": 30e-6, "slow": 60e-6}  # their seconds for each launch of a plain call
 QUEUED_LAUNCHES = 1024  # by which the host can be ahead of its GPU
 
 _RATES = ", ".join(f"{name} {a / 1e12:.0f} / {b / 1e12:.0f}" for name, (a, b) in ATTENTION.items())
+_HOSTS = " or ".join(f"{seconds * 1e6:.0f} us ({name})" for name, seconds in HOSTS.items())
 ASSUMPTIONS = f"""\
 All times are estimates for H100s in nodes of 8. No GPU has run these steps.
   attention   TFLOP/s forward / backward: {_RATES};
@@ -29,7 +30,7 @@ All times are estimates for H100s in nodes of 8. No GPU has run these steps.
   latency     {KERNEL_SECONDS * 1e6:.0f} us a kernel, {TRANSFER_SECONDS * 1e6:.0f} us a transfer
   overlap     wherever streams allow it, at no cost; a link carries one transfer at a time
   ranks       a transfer starts when its last rank reaches it, and a step ends with its last rank
-  host        CPU times, scaled so that a plain model takes {LAUNCH_SECONDS * 1e6:.0f} us a kernel;
+  host        CPU times, scaled so that a launch of the plain call takes {_HOSTS};
               {PLAN_SECONDS} s for each plan of cuDNN; at most {QUEUED_LAUNCHES} launches ahead
   left out    the optimizer, cudaMalloc, and the host's waits for the daemon"""
 

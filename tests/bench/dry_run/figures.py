@@ -24,17 +24,21 @@ class Figures:
             for by_rank in zip(*(run.steps for run in self.runs), strict=True)
         ]
 
-    def _replays(self, change=list):
+    def traces(self):
+        return itertools.chain(*self._steps)
+
+    def _replays(self, change, host_factor):
         for by_rank in self._steps:
-            yield timeline.replay(list(map(change, by_rank)))
+            yield timeline.replay(list(map(change, by_rank)), host_factor)
 
-    def seconds(self, change=list):
+    def seconds(self, change=list, host_factor=1):
         """Returns the time of the mean step, after a `change` of each rank's operations."""
-        return statistics.mean(max(x.seconds for x in ranks) for ranks in self._replays(change))
+        replays = self._replays(change, host_factor)
+        return statistics.mean(max(x.seconds for x in ranks) for ranks in replays)
 
-    def overlapped_share(self, kind):
+    def overlapped_share(self, kind, host_factor):
         """Returns the share of the bytes of such transfers that move during computation."""
-        ranks = [rank for ranks in self._replays() for rank in ranks]
+        ranks = [rank for ranks in self._replays(list, host_factor) for rank in ranks]
         total = sum(x.size for rank in ranks for x in rank.operations if x.cost.kind == kind)
         return sum(rank.overlapped_bytes(kind) for rank in ranks) / total
 

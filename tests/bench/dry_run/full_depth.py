@@ -6,6 +6,7 @@ missing, and are added to seqsync's predictions.
 """
 
 import contextlib
+import warnings
 from unittest import mock
 
 import peft
@@ -18,23 +19,37 @@ from seqsync.torch._split.prediction.demand import Demand
 CONTEXT_BYTES = 2 << 30  # assumed, for CUDA's context and the workspaces of cuDNN
 
 
-def build(job, has_checkpoints):
-    """Returns the wrapped model, and the blocks that run. Without FSDP2, DDP trains a LoRA."""
+def build(job, has_checkpoints, has_marks=True):
+    """Returns the wrapped model, the blocks that run, and its script.
+
+    Without FSDP2, DDP trains a LoRA. `Figures` needs the marks, but they add Python calls.
+    """
+    warnings.filterwarnings("ignore", "FSDP2-wrapped module")
     with torch.device("meta"):
         model, blocks = job.model.build(job.model.layers)
     model.idle_blocks = idle = blocks[job.depth :]
     del blocks[job.depth :]
     torch.nn.Module.to(model, models.DTYPE).train()
-    operations.mark_layers(blocks)
+    if has_marks:
+        operations.mark_layers(blocks)
     if has_checkpoints:
         job.model.enable_checkpoints(model)
+    script = ranks.script_of(job, model)
     if job.has_fsdp:
         ranks.shard_weights(model, [*blocks, *idle])
-        return model.to_empty(device="cuda"), blocks
+        return _on_gpu(model), blocks, script
     lora = peft.LoraConfig(r=16, target_modules="all-linear")
-    model = peft.get_peft_model(model, lora).to_empty(device="cuda")
+    model = _on_gpu(peft.get_peft_model(model, lora))
     idle.requires_grad_(False)  # or DDP would wait for their gradients
-    return torch.nn.parallel.DistributedDataParallel(model), blocks
+    return torch.nn.parallel.DistributedDataParallel(model, init_sync=False), blocks, script
+
+
+def _on_gpu(model):
+    """Gives the model zeros, since the mock fills new memory with NaN."""
+    model.to_empty(device="cuda")
+    for x in (*model.parameters(), *model.buffers()):
+        x.detach().zero_()
+    return model
 
 
 def other_memory(model):

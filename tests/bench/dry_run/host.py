@@ -1,33 +1,24 @@
 """Converts this machine's CPU time to that of an assumed host.
 
-The speed of a shared core varies from second to second. So each rank times a small plain model
-before and after each step, and the step's CPU times are scaled by the result.
+A host is defined by the time that it takes for each launch of a model's plain call. So every side
+of a comparison is scaled by one factor, which follows from the plain call of the same model.
 """
 
-import statistics
-
-import mock_gpu
-import torch
-from torch import nn
+from collections.abc import Iterable
 
 from dry_run import costs
+from dry_run.operations import Operation
 
-ROUNDS = 9
+Factors = dict[str, float]  # each host's seconds for one CPU second of this machine
 
 
-class Reference:
-    def __init__(self):
-        layers = (layer for _ in range(6) for layer in (nn.Linear(8, 8, bias=False), nn.SiLU()))
-        self._model = nn.Sequential(*layers).cuda()
-        self._input = torch.zeros(8, 8, device="cuda")
+def factors(plain_traces: Iterable[list[Operation]]) -> Factors:
+    plain = [each for trace in plain_traces for each in trace]
+    launches = sum(each.stream is not None for each in plain)
+    of_launch = sum(each.host_seconds for each in plain) / launches
+    return {name: seconds / of_launch for name, seconds in costs.HOSTS.items()}
 
-    def factor(self):
-        """Returns the assumed host's seconds for one CPU second of this process, at present."""
-        return costs.LAUNCH_SECONDS / statistics.median(self._launch() for _ in range(ROUNDS))
 
-    def _launch(self):
-        """Returns the mean CPU seconds for a kernel of both passes."""
-        self._model.zero_grad()
-        with mock_gpu.tracing() as trace:
-            self._model(self._input).sum().backward()
-        return trace.launches[-1].host_seconds / len(trace.launches)
+def evenly(step: list[Operation], launch_seconds: float = costs.HOSTS["fast"]) -> list[Operation]:
+    """Gives each launch the same time. That leaves out seqsync's Python, and all noise."""
+    return [each._replace(host_seconds=launch_seconds) for each in step]

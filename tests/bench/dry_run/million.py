@@ -17,7 +17,7 @@ import torch
 import transformers
 from accelerate import ParallelismConfig
 from datasets import Dataset
-from result_rows import ESTIMATE_SPREAD, Target, exact_row
+from result_rows import TimeTarget, exact_row
 from support.split.variable import set_variable
 from trl import SFTConfig, SFTTrainer
 from whole_jobs import stand_ins
@@ -75,7 +75,6 @@ class LastStep(transformers.TrainerCallback):
     def __init__(self) -> None:
         self.operations: list[operations.Operation] = []
         self.peak = 0
-        self._reference = host.Reference()
         self._tracing = contextlib.ExitStack()
         self._trace = None
 
@@ -89,7 +88,7 @@ class LastStep(transformers.TrainerCallback):
         if self._trace:
             self._tracing.close()
             self.peak = torch.cuda.max_memory_allocated()
-            self.operations = operations.of_trace(self._trace.launches, self._reference.factor())
+            self.operations = host.evenly(operations.of_trace(self._trace.launches))
 
 
 def _trainer(model: torch.nn.Module, job: Job, folder: str, is_split: bool) -> SFTTrainer:
@@ -179,6 +178,6 @@ def run(name: str) -> Iterator[dict]:
         return
     own = _estimate(model, is_split=True)
     yield exact_row(f"{title}, estimated time for a sequence", own.seconds, "s")
-    target = Target(0.85, 0.88, ESTIMATE_SPREAD)
+    target = TimeTarget(0.85)
     yield exact_row(f"{title}, over TRL's estimate", own.seconds / peer.seconds, "ratio", target)
     yield exact_row(f"{title}, peak", own.gigabytes, "GB", 56)

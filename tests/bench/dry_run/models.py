@@ -133,12 +133,15 @@ class Wan:
         """As in diffusers, every rank embeds the whole clip and gathers the whole output."""
         original = transformer_wan.dispatch_attention_fn
 
-        def attention(q, k, v, **options):
-            if k.shape[1] != q.shape[1]:  # the text, which all ranks have
-                return original(q, k, v, **options)
+        def attention(q, k, v, **_):
             return ulysses.attention(_dense, q[0], k[0], v[0])[None]
 
-        transformer_wan.dispatch_attention_fn = attention
+        def selecting(function):
+            return lambda *_: setattr(transformer_wan, "dispatch_attention_fn", function)
+
+        for block in model.blocks:
+            block.attn1.register_forward_pre_hook(selecting(attention))
+            block.attn2.register_forward_pre_hook(selecting(original))  # All ranks have the text.
         model.rope.register_forward_hook(lambda _, __, out: tuple(map(ulysses.shard, out)))
         model.blocks[0].register_forward_pre_hook(lambda _, x: (ulysses.shard(x[0]), *x[1:]))
         model.proj_out.register_forward_hook(lambda _, __, out: ulysses.Gather.apply(out))
@@ -165,6 +168,10 @@ class HunyuanVideo:
     @staticmethod
     def enable_checkpoints(model):
         model.enable_gradient_checkpointing()
+
+    @staticmethod
+    def longest_batch(tokens):
+        return Wan().longest_batch(tokens)  # which has frames of the same size
 
     def script(self, model, frames):
         clip = zeros(1, 16, frames, 90, 160)

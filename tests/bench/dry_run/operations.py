@@ -58,13 +58,14 @@ def marks_of(operations):
     return [[i for i, kind in enumerate(kinds) if kind == wanted] for wanted in _MARK_SHAPES]
 
 
-def of_trace(launches, host_factor):
+def of_trace(launches):
+    """The host's times are this machine's CPU times. host.py converts them."""
     ticks = collections.defaultdict(list)  # of each stream's launches so far
     clocks = collections.defaultdict(dict)  # of its latest one
     operations = []
     host_seconds = 0
     for launch in launches:
-        operation = _priced(launch, (launch.host_seconds - host_seconds) * host_factor)
+        operation = _priced(launch, launch.host_seconds - host_seconds)
         host_seconds = launch.host_seconds
         if operation.cost.kind not in ("plan", *_MARK_SHAPES):
             earlier = clocks[launch.stream]

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import mock_gpu
 import torch
 import transformers
-from result_rows import ESTIMATE_SPREAD, exact_row
+from result_rows import exact_row
 
 from dry_run import host, models, operations, ranks
 from dry_run.figures import Figures
@@ -41,21 +41,13 @@ class Mpt:
         model = transformers.GPT2LMHeadModel(config)
         return model, model.transformer.h
 
+    @staticmethod
+    def enable_checkpoints(model):
+        model.activation_checkpointing_enable()
+
     def script(self, model, samples):
         ids = torch.ones(samples, self.tokens, dtype=torch.long).cuda()
         return lambda: model(ids, labels=ids).loss
-
-
-def _train(job: Job) -> Run:
-    model, blocks, _ = ranks.build(job)
-    model.activation_checkpointing_enable()
-    ranks.shard_weights(model, blocks)
-    reference = host.Reference()
-    steps = [
-        ranks.traced_step(model, job.model.script(model, batch), reference)[1]
-        for batch in job.batches
-    ]
-    return Run(steps[job.warm_up :])
 
 
 def _denoise(job: Job) -> Run:
@@ -63,14 +55,13 @@ def _denoise(job: Job) -> Run:
     script = job.model.with_ulysses(model) if job.ulysses_ranks else job.model.script
     if job.has_fsdp:
         ranks.shard_weights(model, blocks)
-    reference = host.Reference()
     steps = []
     for batch in job.batches:
         forward = script(model, batch)
         torch.cuda.synchronize()
         with torch.no_grad(), mock_gpu.tracing() as trace:
             forward()
-        steps.append(operations.of_trace(trace.launches, reference.factor()))
+        steps.append(operations.of_trace(trace.launches))
     return Run(steps[job.warm_up :])
 
 
@@ -95,14 +86,14 @@ MEASUREMENTS = {
         "MPT-7B, a step with samples of 64k",
         2**20 / 15654,  # the tokens of a step, over those of a second
         2,
-        _train,
+        ranks.train_plain,
         Job(Mpt(65536), [1, 1], 8, depth=3, warm_up=1),
     ),
     "mpt-8k": Measurement(
         "MPT-7B, a step with samples of 8k",
         2**20 / 55481,
         2,
-        _train,
+        ranks.train_plain,
         Job(Mpt(8192), [8, 8], 8, depth=3, warm_up=1),
     ),
     "wan-video": Measurement(
@@ -117,7 +108,8 @@ MEASUREMENTS = {
     "hunyuan-video-4": _hunyuan_video(4, 514.08),
     "hunyuan-video-8": _hunyuan_video(8, 337.58),
 }
-# The estimates in the manual, by job and unit.
+MOST_CHANGE = 0.03
+# The estimates in the manual, by job and unit. No measured time enters them.
 RECORDED = {
     "trl-8b": {"s": 364, "GB": 55.0},
     "trl-0.6b": {"s": 137, "GB": 20.0},
@@ -138,7 +130,7 @@ def error_rows(name: str, title: str, estimated: float, measured: float, unit: s
         exact_row(f"{title}, published", measured, unit),
         exact_row(f"{title}, estimated", estimated, unit),
         exact_row(f"{title}, error", 100 * (estimated / measured - 1), "%"),
-        exact_row(f"{title}, change from the manual", change, "relative", ESTIMATE_SPREAD),
+        exact_row(f"{title}, change from the manual", change, "relative", MOST_CHANGE),
     ]
 
 
@@ -146,6 +138,6 @@ def run(name: str) -> list[dict]:
     """Returns the rows of a measurement. Attention has the rate of FlashAttention 2."""
     title, measured, calls, on_rank, job = MEASUREMENTS[name]
     seconds = Figures(job, ranks.run(job, train=on_rank)).seconds(
-        lambda step: operations.with_kernel(operations.without_plans(step), "flash")
+        lambda step: host.evenly(operations.with_kernel(operations.without_plans(step), "flash"))
     )
     return error_rows(name, f"{name}: {title}", calls * seconds, measured, "s")

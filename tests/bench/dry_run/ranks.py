@@ -3,11 +3,12 @@
 import contextlib
 import dataclasses
 import datetime
+import functools
 import itertools
 import os
 import tempfile
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -18,7 +19,7 @@ from suite.gpu_ranks import run_on_gpus
 from torch.distributed.fsdp import fully_shard
 
 import seqsync.torch
-from dry_run import costs, host, models, operations, ulysses
+from dry_run import costs, models, operations, steady, ulysses
 from seqsync import _c
 from seqsync._session import Session
 from seqsync.torch._core.gpu import cudnn_plans
@@ -56,6 +57,10 @@ class Run(NamedTuple):
     reserved: int = 0
     pinned: int = 0
     warnings: Sequence[str] = ()
+    early_work: int = 0  # see steady.py
+
+
+Alone = Callable[[], contextlib.AbstractContextManager]
 
 
 def run(job, gpus=run_on_gpus, train=None, **settings):
@@ -70,6 +75,39 @@ def run(job, gpus=run_on_gpus, train=None, **settings):
             workers=job.ranks,
             env=SETTINGS | mock_gpu.settings(**settings),
         )
+
+
+def run_alternately(job, trains, gpus=run_on_gpus):
+    """Runs the job once for each side in `trains`, and returns each side's results by rank.
+
+    A side runs `train(job, alone)`. The sides alternate in their blocks `with alone():`, so that
+    a slow moment of the machine affects all of them.
+    """
+    with tempfile.TemporaryDirectory() as folder:
+        env = []
+        for side in trains:
+            os.mkdir(own_folder := f"{folder}/{side}")
+            shared = {"SIDE": side, "WORLD_SIZE": str(job.ranks), "MOCK_GPU_FOLDER": own_folder}
+            for rank in map(str, range(job.ranks)):
+                env.append(SETTINGS | shared | {"RANK": rank, "LOCAL_RANK": rank})
+        results = iter(gpus(_rank_of_side, trains, job, folder, workers=len(env), env=env))
+    return {side: list(itertools.islice(results, job.ranks)) for side in trains}
+
+
+def _rank_of_side(trains, job, folder):
+    side = os.environ["SIDE"]
+    store = dist.FileStore(f"{folder}/order", -1)
+    store.set_timeout(datetime.timedelta(seconds=DEADLINE_SECONDS))
+    blocks = itertools.count(list(trains).index(side), len(trains))
+
+    @contextlib.contextmanager
+    def alone():
+        if block := next(blocks):
+            store.wait([f"{block - 1}/{rank}" for rank in range(job.ranks)])
+        yield
+        store.set(f"{block}/{os.environ['RANK']}", "ended")
+
+    return _rank(functools.partial(trains[side], alone=alone), job, f"{folder}/{side}")
 
 
 def _rank(train, job, folder):
@@ -91,6 +129,14 @@ def build(job):
     operations.mark_layers(blocks)
     of_layer = sum(map(parameters, blocks)) // job.depth
     return model, blocks, parameters(model) + of_layer * (job.model.layers - job.depth)
+
+
+def script_of(job, model):
+    """Returns the function that prepares a batch's loss. It changes the model for Ulysses."""
+    if not job.ulysses_ranks:
+        return job.model.script
+    ulysses.form_groups(job.ulysses_ranks)
+    return job.model.with_ulysses(model)
 
 
 def parameters(model):
@@ -128,33 +174,41 @@ def planned_as_whole(job, model, all_parameters):
         yield
 
 
-def traced_step(model, loss, reference):
+def traced_step(model, loss):
     """Returns the launches of both passes, and their operations."""
-    factor = reference.factor()
     torch.cuda.synchronize()
     with mock_gpu.tracing() as trace:
         loss().backward()
     torch.cuda.synchronize()
     model.zero_grad()
-    factor = (factor + reference.factor()) / 2
-    return trace.launches, operations.of_trace(trace.launches, factor)
+    return trace.launches, operations.of_trace(trace.launches)
+
+
+def train_plain(job):
+    model, blocks, _ = build(job)
+    job.model.enable_checkpoints(model)
+    if job.has_fsdp:
+        shard_weights(model, blocks)
+    steps = [traced_step(model, job.model.script(model, batch))[1] for batch in job.batches]
+    return Run(steps[job.warm_up :])
 
 
 def _train(job):
+    with steady.watching() as early:
+        return _train_split(job, early)
+
+
+def _train_split(job, early):
     model, blocks, all_parameters = build(job)
     job.model.enable_checkpoints(model)
-    if job.ulysses_ranks:
-        ulysses.form_groups(job.ulysses_ranks)
-        script = job.model.with_ulysses(model)
-    else:
+    script = script_of(job, model)
+    if not job.ulysses_ranks:
         seqsync.torch.parallelize(model)
-        script = job.model.script
     if job.has_fsdp:
         shard_weights(model, blocks)
     torch.cuda.empty_cache()  # of the whole weights
     torch.cuda.reset_peak_memory_stats()
 
-    reference = host.Reference()
     steps = []
     tokens = []
     with (
@@ -163,8 +217,11 @@ def _train(job):
     ):
         warnings.simplefilter("ignore")
         warnings.simplefilter("always", seqsync.SeqsyncWarning)
-        for batch in job.batches:
-            launches, step = traced_step(model, script(model, batch), reference)
+        for number, batch in enumerate(job.batches):
+            if number == job.warm_up:
+                early.skip_early_steps()
+                early.take_count()
+            launches, step = traced_step(model, script(model, batch))
             steps.append(step)
             tokens.append(_rows(launches, job.model.mlp_width))
     return Run(
@@ -175,6 +232,7 @@ def _train(job):
         torch.cuda.max_memory_reserved(),
         mock_gpu.pinned_peak(),
         [str(each.message) for each in caught],
+        early.take_count(),
     )
 
 

@@ -4,14 +4,15 @@ import dataclasses
 import math
 import random
 
-from result_rows import ESTIMATE_SPREAD, Target, exact_row
+from result_rows import Target, TimeTarget, exact_row
 
-from dry_run import operations
+from dry_run import host, operations, ranks, steady
 from dry_run.figures import Figures
 from dry_run.models import HunyuanVideo, Llama, Wan
 from dry_run.ranks import Job
 
 K = 1024
+PLAIN_TOKENS = 8 * K  # of the call that defines the hosts, whose work hardly depends on the length
 
 
 def documents(steps):
@@ -54,21 +55,22 @@ JOBS = {
     "buckets": ("Llama 8B without FSDP2, 8 GPUs", Job(Llama(), documents(4), 8, has_fsdp=False)),
 }
 OVER_ULYSSES = {
-    "llama": Target(1.05, reached=1.042, spread=ESTIMATE_SPREAD),
-    "packed": Target(0.95, reached=1.072, spread=0.04),
+    "llama": TimeTarget(1.05),
+    "packed": TimeTarget(0.95),
     "mixed": None,
-    "wan": Target(1.05, reached=0.957, spread=0.06),
+    "wan": TimeTarget(1.05),
 }
 
 
 def run(name, title, job, run_job):
     """Prints the figures of a job, and returns them as rows. `run_job` is like `ranks.run`."""
+    factors = _host_factors(job, run_job)
     own = Figures(job, run_job(job))
     sides = {"seqsync": own}
     if name in OVER_ULYSSES:
         job = dataclasses.replace(job, ulysses_ranks=math.gcd(job.ranks, job.model.heads))
         sides["Ulysses"] = Figures(job, run_job(job))
-    details = {side: _details(figures) for side, figures in sides.items()}
+    details = {side: _details(figures, factors) for side, figures in sides.items()}
     _print_table(title, sides, details)
     rows = [
         exact_row(f"{name}, {side}: {label}", value, unit)
@@ -76,26 +78,36 @@ def run(name, title, job, run_job):
         for label, (value, unit) in lines.items()
     ]
     if name in OVER_ULYSSES:
-        rows += _named(name, _comparisons(name, sides, details))
-    return rows + _named(name, _targets(name, own))
+        rows += _named(name, _comparisons(name, sides, details, factors["fast"]))
+    rows.append(steady.row(name, sum(each.early_work for each in own.runs)))
+    return rows + _named(name, _targets(name, own, factors["fast"]))
+
+
+def _host_factors(job, run_job):
+    batch, _ = job.model.longest_batch(PLAIN_TOKENS)
+    job = dataclasses.replace(job, batches=[batch] * 3, warm_up=1)
+    return host.factors(Figures(job, run_job(job, train=ranks.train_plain)).traces())
 
 
 def _named(name, rows):
     return [each | {"name": f"{name}: {each['name']}"} for each in rows]
 
 
-def _details(figures):
+def _details(figures, factors):
+    """The times are those of the fast host, unless they name the slow one."""
+    fast, slow = factors["fast"], factors["slow"]
     job = figures.job
     step = figures.totals()
     depth = f"with {job.depth} layers"
     return {
         "batches in a step": (job.ranks // (job.ulysses_ranks or job.ranks), "batches"),
-        "estimated step": (figures.seconds(), "s"),
-        "the same without cuDNN's plans": (figures.seconds(operations.without_plans), "s"),
+        "estimated step": (figures.seconds(host_factor=fast), "s"),
+        "the same on the slow host": (figures.seconds(host_factor=slow), "s"),
+        "the same without cuDNN's plans": (figures.seconds(operations.without_plans, fast), "s"),
         "attention": (step["attention"], "s"),
         "products": (step["products"], "s"),
         "other kernels": (step["memory"] + step["upload"] + step["download"], "s"),
-        "the host, besides plans": (step["host"], "s"),
+        "the host, besides plans": (step["host"] * fast, "s"),
         "new plans of cuDNN": (step["plan"], "plans"),
         "kernel launches": (step["launches"], "launches"),
         "waits of the host": (step["wait"], "waits"),
@@ -111,29 +123,31 @@ def _details(figures):
     }
 
 
-def _comparisons(name, sides, details):
+def _comparisons(name, sides, details, host_factor):
     """Both sides have all GPUs, so the seconds for a batch compare their GPU-seconds."""
-    own, _ = details["seqsync"]["estimated step"]
     theirs = {label: value for label, (value, _) in details["Ulysses"].items()}
 
-    def row(label, seconds, target=None):
+    def row(label, seconds, target=None, own_label="estimated step"):
+        own, _ = details["seqsync"][own_label]
         ratio = own / (seconds / theirs["batches in a step"])
         return exact_row(f"estimated step over {label}", ratio, "ratio", target)
 
     yield row("Ulysses'", theirs["estimated step"], OVER_ULYSSES[name])
+    slow = "the same on the slow host"
+    yield row("Ulysses' on the slow host", theirs[slow], own_label=slow)
     yield row("Ulysses' if that built no plans", theirs["the same without cuDNN's plans"])
     if name == "mixed":
         kernel = sides["seqsync"].main_kernel
         seconds = sides["Ulysses"].seconds(
-            lambda step: operations.with_kernel(operations.without_plans(step), kernel)
+            lambda step: operations.with_kernel(operations.without_plans(step), kernel), host_factor
         )
-        target = Target(1.0, reached=1.751, spread=0.10)
+        target = TimeTarget(1.0)
         yield row(
             "Ulysses' with the same kernel, for packs that change, with plans", seconds, target
         )
 
 
-def _targets(name, own):
+def _targets(name, own, host_factor):
     if name == "wan":
         yield exact_row("all-to-alls of a layer", own.in_a_block("all-to-all"), "calls", 6)
         yield exact_row("tokens of the fullest rank over the mean", own.fullest, "ratio", 1.01)
@@ -143,8 +157,8 @@ def _targets(name, own):
     if name == "hunyuan":
         yield exact_row("waits of the host in each block", own.in_a_block("wait"), "waits", 0)
     if name == "buckets":
-        share = 100 * own.overlapped_share("all-reduce")
-        target = Target(80, reached=90.5, spread=ESTIMATE_SPREAD)
+        share = 100 * own.overlapped_share("all-reduce", host_factor)
+        target = TimeTarget(80)
         yield exact_row("bytes that overlap with computation", share, "%", target, is_minimum=True)
 
 

@@ -11,8 +11,9 @@ from dry_run import costs
 
 
 class Rank:
-    def __init__(self, operations):
+    def __init__(self, operations, host_factor):
         self.operations = operations
+        self._host_factor = host_factor
         self.spans = []  # the start and the end of each operation so far
         self._host = 0.0  # when it has dealt with the latest one
         self._starts = collections.defaultdict(list)  # of each stream's operations so far
@@ -30,7 +31,7 @@ class Rank:
     def _launched(self, operation):
         starts = self._starts[operation.stream]
         has_room = starts[-costs.QUEUED_LAUNCHES] if len(starts) >= costs.QUEUED_LAUNCHES else 0
-        return max(self._host + operation.host_seconds, has_room)
+        return max(self._host + operation.host_seconds * self._host_factor, has_room)
 
     def ready(self, operation):
         """When the next operation could start on this rank."""
@@ -71,9 +72,9 @@ def _meetings(operation):
     return [(operation.copy, each) for each in operation.transfer.meetings]
 
 
-def replay(operations_by_rank):
-    """Returns a finished `Rank` for each list of operations."""
-    ranks = [Rank(operations) for operations in operations_by_rank]
+def replay(operations_by_rank, host_factor=1):
+    """Returns a finished `Rank` for each list of operations. The factor scales the host's times."""
+    ranks = [Rank(operations, host_factor) for operations in operations_by_rank]
     missing = collections.Counter()  # the ranks that have not reached a meeting
     for rank in ranks:
         for each in rank.operations:

@@ -11,14 +11,14 @@ import random
 from typing import NamedTuple
 
 import torch
-from result_rows import ESTIMATE_SPREAD, Target
+from result_rows import Target, TimeTarget
 
 from dry_run import models
 
 K = 1024
 GROUP = 8
 EPOCH_STEPS = 4000
-HOST_SPREAD = 0.22  # of earlier runs in which the GPU waited for the host
+LONGEST_INDEX = 140_000  # more than a batch has tokens, but less than large checksums have
 # The histogram of MagiAttention's benchmark: the most tokens of each bin, and its percentage.
 DOCUMENTS = {
     **{10: 0.22, 50: 2.91, 100: 5.2, 200: 10.23, 500: 28.19, K: 24.64, 2 * K: 15.65, 4 * K: 7.34},
@@ -31,19 +31,26 @@ Step = tuple[int, ...]  # the tokens of each rank's sample
 Steps = list[tuple[float, Step]]  # each with its weight
 
 
-@dataclasses.dataclass
+@dataclasses.dataclass(unsafe_hash=True)
 class Documents(models.Llama):
     def script(self, model, tokens):
         return super().script(model, [[tokens]])
 
+    def with_ulysses(self, model):
+        script = super().with_ulysses(model)
+        return lambda model, tokens: script(model, [[tokens]])
 
-@dataclasses.dataclass
+
+@dataclasses.dataclass(unsafe_hash=True)
 class Clips(models.Wan):
     frame: tuple[int, int] = (16, 16)  # A larger frame counts as several of these.
 
     def script(self, model, tokens):
         frames, _ = self.longest_batch(tokens)
         return super().script(model, frames)
+
+
+SMALL_WAN = Clips(layers=30, heads=12, mlp_width=8960)  # 1.3B
 
 
 class _Block(torch.nn.Module):
@@ -92,9 +99,10 @@ class Tracker:
 
 class Row(NamedTuple):
     title: str
-    target: Target  # over the plain run
+    target: TimeTarget | None  # over the plain run
     steps: Steps
     sorted_steps: Steps = ()  # of the same epoch, with samples of neighbouring lengths
+    over_ulysses: TimeTarget | None = None  # which runs if there are sorted steps
 
 
 class Comparison(NamedTuple):
@@ -151,33 +159,25 @@ def jobs():
     documents = epoch(functools.partial(draw_document, longest=128 * K), bounds)
     short_documents = epoch(functools.partial(draw_document, longest=8 * K), bounds)
     clips = epoch(lambda draw: draw.choice(CLIPS), (16 * K, 48 * K, 64 * K))
-    llama, small_wan = Documents(), Clips(layers=30, heads=12, mlp_width=8960)
+    llama = Documents()
     first_clips = one_long(max(CLIPS), min(CLIPS))
-    one_of_32k = one_long(32 * K, 16)
     short = "batches of 8k after one of 128k"
-    short_target = Target(1.02, reached=1.041, spread=ESTIMATE_SPREAD)
+    short_target = TimeTarget(1.02)
+    over_ulysses = TimeTarget(0.5)
     with_auto = [
-        Row("documents, short steps first", Target(0.45, 0.465, HOST_SPREAD), *documents),
-        Row("documents after one of 128k", Target(0.45, 0.434, HOST_SPREAD), *documents),
-        Row("documents up to 8k", Target(1.03, 1.016, ESTIMATE_SPREAD), *short_documents),
-        Row("equal batches of 32k", Target(1.03, 1.029, ESTIMATE_SPREAD), equal(32 * K)),
+        Row("documents, short steps first", TimeTarget(0.45), *documents, over_ulysses),
+        Row("documents after one of 128k", TimeTarget(0.45), *documents, over_ulysses),
+        Row("documents up to 8k", TimeTarget(1.03), *short_documents),
+        Row("equal batches of 32k", TimeTarget(1.03), equal(32 * K)),
     ]
     with_8 = [
-        Row("documents, short steps first", Target(None, 1.918, HOST_SPREAD), *documents),
+        Row("documents, short steps first", TimeTarget(0.7), *documents),
         Row(short, short_target, [(0, one_long(128 * K, 8 * K)), *equal(8 * K)]),
-        Row("documents after one of 128k", Target(0.7, 0.403, HOST_SPREAD), *documents),
-        Row("equal batches of 128k", Target(1.05, 1.045, ESTIMATE_SPREAD), equal(128 * K)),
+        Row("documents after one of 128k", TimeTarget(0.7), *documents),
+        Row("equal batches of 128k", TimeTarget(1.05), equal(128 * K)),
     ]
-    opens_pairs = 0, (10 * K,) * GROUP
-    in_pairs = Row(
-        "equal batches of 10k, no checkpoints",
-        Target(1.4, 1.577, HOST_SPREAD),
-        [opens_pairs, *equal(10 * K)],
-    )
-    of_wan = Row("Wan 14B, mixed clips", Target(0.43, 0.37, ESTIMATE_SPREAD), *clips)
-    of_small_wan = Row("Wan 1.3B, mixed clips", Target(0.55, 0.59, HOST_SPREAD), *clips)
-    with_fsdp = Row("equal batches of 32k, FSDP2", Target(1.25, 1.282, 0.12), equal(32 * K))
-    with_lora = Row("equal batches of 32k, a LoRA", Target(1.12, 1.341, HOST_SPREAD), equal(32 * K))
+    of_wan = Row("Wan 14B, mixed clips", TimeTarget(0.43), *clips, over_ulysses)
+    of_small_wan = Row("Wan 1.3B, mixed clips", TimeTarget(0.55), *clips, over_ulysses)
     on_two_nodes = Row(f"{short}, two nodes", short_target, equal(8 * K, 16))
     large_frames = one_long(8 * K, 2 * K, 4)
     small = "many small operators, one large clip"
@@ -185,19 +185,14 @@ def jobs():
         split: Comparison(
             Tracker(), split, large_frames, [Row(small, target, [(1, large_frames)])], False, False
         )
-        for split, target in {"auto": Target(1.03), "4": Target(None)}.items()
+        for split, target in {"auto": TimeTarget(1.03), "4": None}.items()
     }
     return {
         "turns-tracker": trackers["auto"],
         "turns-tracker-4": trackers["4"],
         "turns-auto": Comparison(llama, "auto", one_long(K, 16), with_auto),
-        "turns-pairs": Comparison(
-            llama, "auto", one_long(10 * K, 16), [in_pairs], has_checkpoints=False
-        ),
         "turns-wan": Comparison(Clips(), "auto", first_clips, [of_wan]),
-        "turns-small-wan": Comparison(small_wan, "auto", first_clips, [of_small_wan]),
-        "turns-fsdp": Comparison(llama, "8", one_of_32k, [with_fsdp]),
-        "turns-lora": Comparison(llama, "8", one_of_32k, [with_lora], has_fsdp=False),
+        "turns-small-wan": Comparison(SMALL_WAN, "auto", first_clips, [of_small_wan]),
         "turns-8": Comparison(llama, "8", one_long(K, 16), with_8, peak=Target(1.02, 0.979)),
         "turns-16": Comparison(llama, "8", one_long(128 * K, 8 * K, 16), [on_two_nodes]),
     }

@@ -45,7 +45,6 @@ def _train(rung, job):
     model, blocks, all_parameters = ranks.build(job)
     rung.apply(job.model, model, TILE_TOKENS)
     ranks.shard_weights(model, blocks)
-    reference = host.Reference()
     own = ranks.parameters(model)
     state = all_parameters * (WEIGHT_BYTES + GRADIENT_BYTES + OPTIMIZER_BYTES) // job.ranks
     gradients = own * GRADIENT_BYTES // job.ranks
@@ -58,7 +57,7 @@ def _train(rung, job):
     with ranks.planned_as_whole(job, model, all_parameters), recording as events:
         for batch in job.batches:
             if is_recorded and batch is job.batches[-1]:
-                _, step = ranks.traced_step(model, job.model.script(model, batch), reference)
+                _, step = ranks.traced_step(model, job.model.script(model, batch))
             else:
                 job.model.script(model, batch)().backward()
                 torch.cuda.synchronize()
@@ -84,7 +83,7 @@ def _fits_near(model, rung, tokens):
     own = by_rank[0]
     of_fullest = max(each.peak for each in by_rank) / own.peak
     room = GPU_BYTES - LIBRARY_BYTES - own.nccl - own.besides
-    step = operations.extended(own.step, depth, model.layers)
+    step = host.evenly(operations.extended(own.step, depth, model.layers))
     downloads = [each.size for each in step if each.cost.kind == "download"]
 
     def fit(is_expandable):

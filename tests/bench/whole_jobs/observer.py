@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import mock_gpu
 import torch
-from dry_run import costs, operations
+from dry_run import host, operations
 
 import seqsync.torch
 from whole_jobs.holders import Holders
@@ -70,6 +70,5 @@ def _priced(launches):
     Scaling to all layers would multiply the noise of measured CPU times. And seqsync takes cuDNN
     only once its plans pay for themselves, which a few steps of a few layers may not reach.
     """
-    step = operations.without_plans(operations.of_trace(launches, host_factor=0))
-    step = operations.with_kernel(step, "cudnn")
-    return [each._replace(host_seconds=costs.LAUNCH_SECONDS) for each in step]
+    step = operations.without_plans(operations.of_trace(launches))
+    return host.evenly(operations.with_kernel(step, "cudnn"), launch_seconds=15e-6)
