@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 import transformers
 from support.split.jobs import WIDTH, Net, compare, compare_on_gpus, expecting
+from support.split.short import threshold
 from support.split.variable import set_variable
 from torch import nn
 from torch.nn import functional as F
@@ -333,6 +334,7 @@ def peaks():
     return found
 
 
+@threshold(0)
 def shares_of_the_plain_peaks(folder):
     rank = int(os.environ["RANK"])
     dist.init_process_group("nccl", f"file://{folder}/store", rank=rank, world_size=2)

@@ -168,6 +168,7 @@ def peak(make, loss_of, replays):
     return own.item()
 
 
+@short.threshold(0)
 def shares_of_memory(folder):
     join(folder)
     denoising = denoiser, lambda model, x: error(model(x), x)
@@ -227,7 +228,8 @@ def peaks_over_turns(folder):
 
 @pytest.mark.prerelease
 def test_whole_batches_do_not_raise_the_peak(gpus, tmp_path):
-    for by_case in gpus(peaks_over_turns, tmp_path, env=WITHOUT_VALUES):
+    env = WITHOUT_VALUES | mock_gpu.settings(memory_mib=16000)  # for which the first batch is long
+    for by_case in gpus(peaks_over_turns, tmp_path, env=env):
         print(by_case)
         assert all(ratio <= 1.02 and whole >= 2 for ratio, whole in by_case)
 

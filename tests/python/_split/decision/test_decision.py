@@ -9,7 +9,14 @@ from support.sources import SOURCES
 from seqsync.torch._models.call.cost import Cost
 from seqsync.torch._split.decision import agreement, fitting, joining
 from seqsync.torch._split.decision.agreement import ALL_FREE, CommonCall, Peaks, Question, Summary
-from seqsync.torch._split.decision.fitting import BatchFacts, Fit, Prediction, Room, WholeNeed
+from seqsync.torch._split.decision.fitting import (
+    BatchFacts,
+    Fit,
+    GpuUse,
+    Prediction,
+    Room,
+    WholeNeed,
+)
 from seqsync.torch._split.decision.joining import Callee, Offer, Place, TrainingFacts
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.prediction.ahead import Ahead
@@ -98,6 +105,9 @@ FOUR_RANKS = 800, 600, 400
         (NUMBER, Fit(Reason.NOT_SHORT)),
         (NUMBER._replace(over_share=WholeNeed(1)), Fit(Reason.SHORT)),
         (NUMBER._replace(over_share=WholeNeed(3, 1)), Fit(Reason.SHORT, defers_logits=True)),
+        (NUMBER._replace(over_small=WholeNeed(1)), Fit(Reason.SMALL)),
+        (NUMBER._replace(over_small=WholeNeed(3, 1)), Fit(Reason.SMALL, defers_logits=True)),
+        (NUMBER._replace(over_small=WholeNeed(1), threshold=0), Fit(Reason.ABOVE_LIMIT)),
         (NUMBER._replace(is_negligible=True), Fit(Reason.SHORT)),
         (NUMBER._replace(is_negligible=True, requires_turn=True), Fit(Reason.REQUIRED)),
         (NUMBER._replace(threshold=5000), Fit(Reason.BELOW_LIMIT)),
@@ -141,6 +151,24 @@ FOUR_RANKS = 800, 600, 400
 )
 def test_whether_a_batch_fits(batch, fit):
     assert fitting.fit(batch) == fit
+
+
+@pytest.mark.parametrize(
+    "facts, allowed",
+    [
+        ({}, 100),
+        ({"free": 500}, 100),
+        ({"free": 499}, 0),
+        ({"allocated": 819}, 100),
+        ({"allocated": 821}, 0),
+        ({"longest": 101}, 0),
+        ({"calls": 2}, 50),
+        ({"calls": 3}, 0),
+    ],
+)
+def test_how_much_a_small_call_may_need(facts, allowed):
+    use = GpuUse(size=1600, free=1200, allocated=200, for_step=300, longest=50)
+    assert use._replace(**facts).for_small_call == allowed
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import torch.nn.functional as F
 from support.counted_activations import counts_activations
 from support.gpus import WITHOUT_VALUES, fully_shard, join, warned
 from support.split.jobs import Net
+from support.split.short import threshold
 from support.split.variable import set_variable
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -140,6 +141,7 @@ def test_the_loss_of_another_call_is_not_blamed(gpus, tmp_path):
     gpus(with_two_heads, tmp_path, env=mock_gpu.settings(without_values=1, longest_index=TOKENS))
 
 
+@threshold(0)
 def check_large_root(folder):
     join(folder)
     set_variable(2)

@@ -11,6 +11,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from seqsync.torch._split.calls import fitting_facts
 from seqsync.torch._split.reporting.training import training
 from support.gpus import fully_shard, join
 from support.split.variable import set_variable
@@ -216,6 +217,7 @@ class TightJob(NamedTuple):
         join(folder)
         if value:
             set_variable(value)
+            fitting_facts.for_small_call = lambda _: 0  # A run with a number shows the lowest peak.
         model = self.build()
         teacher = self.build_net().eval().requires_grad_(False) if self.loss == "teacher" else None
         trained = [p for p in model.parameters() if p.requires_grad]

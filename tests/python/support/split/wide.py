@@ -3,6 +3,8 @@
 import torch
 from torch import nn
 
+from support.split.short import threshold
+
 
 class Wide(nn.Module):
     """Has 256 MiB of weights, and about three times as much in activations."""
@@ -19,6 +21,7 @@ class Wide(nn.Module):
         return x.square().mean()
 
 
+@threshold(1024)  # Without it, so small a share of the GPU would take no turn.
 def added_by_a_step(model, set_to_none=True, tokens=2560):
     frames = torch.zeros(1, tokens, 1024, device="cuda")
     for _ in range(3):  # DDP rebuilds its buckets in the second step

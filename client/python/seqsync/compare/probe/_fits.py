@@ -1,5 +1,7 @@
 """Notes which calls fit whole, and under `auto` gives them a turn all the same.
 
+Under a number, it does so for calls that would run whole only since they need little of the GPU.
+
 SEQSYNC_SPLIT_ABOVE=0 would replace the user's own limit. It would also split prompts, which `auto`
 never does, and their encoder's precision would then widen the limits of the verdict.
 """
@@ -39,6 +41,7 @@ class FitWatch:
             return found
 
         facts.assess = assess
+        facts.for_small_call = lambda _: 0
 
     def write_to(self, record: RankRecord) -> None:
         record.has_whole_inference = self._has_whole_inference

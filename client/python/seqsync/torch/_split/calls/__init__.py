@@ -15,7 +15,7 @@ A call passes through these files in order:
 
 autoencoders.py takes the place of entry.py for `encode` and `decode` of a video VAE.
 script_backward.py then finds out what the script's backward pass wants of each call.
-advice.py says if `auto` costs more than it helps.
+advice.py says if `auto` costs more than it helps, or if a number leaves small batches whole.
 
 The others adapt PyTorch to a watched model:
 

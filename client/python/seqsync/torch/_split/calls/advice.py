@@ -1,6 +1,8 @@
-"""Says once, for all models, if a run may be faster without SEQSYNC_SPLIT=auto."""
+"""Says once, for all models, if SEQSYNC_SPLIT splits more or less than its user may expect."""
 
 from __future__ import annotations
+
+import logging
 
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model import watched
@@ -14,6 +16,17 @@ _LOST_NS = 20_000_000_000  # A few slow steps must not count.
 def before_step() -> None:
     _report_margin()
     _report_waits()
+    _report_small_calls()
+
+
+def _report_small_calls() -> None:
+    for model in watched.models():
+        if Reason.SMALL in model.short_calls.reasons:
+            model.run.report(
+                "runs batches whole that need at most 1/16 of the GPU, until a longer one comes; "
+                "SEQSYNC_SPLIT_ABOVE=0 splits every batch",
+                logging.INFO,
+            )
 
 
 def _report_waits() -> None:

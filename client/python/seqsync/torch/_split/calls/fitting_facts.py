@@ -21,6 +21,7 @@ from seqsync.torch._split.decision.fitting import (
     PROMPT_TOKENS,
     BatchFacts,
     Fit,
+    GpuUse,
     Prediction,
     Room,
     WholeNeed,
@@ -29,6 +30,7 @@ from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.prediction import room
+from seqsync.torch._split.prediction.demand import Demand
 from seqsync.torch._split.prediction.limits import Limits
 from seqsync.torch._split.prediction.measured import Nearest
 from seqsync.torch._split.prediction.planner import cost_of_turn
@@ -36,6 +38,7 @@ from seqsync.torch._split.prediction.tokens import Shape, sizes_of
 
 _NEGLIGIBLE = 0.1  # of the activations that a rank holds in a turn of another model
 _TINY = 1 << 20  # products of a token and a weight
+_TOY_WEIGHTS = 10_000_000  # A model with fewer is taken for a trial, which is meant to be split.
 _COMMUNICATOR_BYTES = 2 << 30
 
 
@@ -53,9 +56,11 @@ def position_of_call(model: WatchedModel) -> int:
 
 def kind_of_call(model: WatchedModel, module: nn.Module) -> object:
     """Returns what sets a call apart from others, besides its arguments. See `Limits`."""
-    if not (torch.is_grad_enabled() and model.run.is_auto):
+    if not (torch.is_grad_enabled() and (model.run.is_auto or _may_have_small_calls(model))):
         return None
     trainable = bytes([p.requires_grad for p in tree.parameters(module)])
+    if not model.run.is_auto:  # Small calls leave a wide margin, and each kind costs a measurement.
+        return module.training, trainable
     return model.line, position_of_call(model), module.training, trainable
 
 
@@ -99,6 +104,8 @@ def assess(
     )
     if has_gradients and run.is_auto:
         return _assess_training(model, module, shape, facts, nearest)
+    if has_gradients and min(over_share) > 1 and nearest.is_in_reach:
+        facts = facts._replace(over_small=_over_small(model, nearest, shape.samples, can_defer))
     if not has_gradients and not fitting.is_short_validation(tokens, in_trainer):
         if prediction := predict_without_gradients(model, module, shape, tokens):
             space = _room_without_gradients(model, _device_of(model))
@@ -174,6 +181,55 @@ def _need_of_whole(nearest: Nearest, samples: int, can_defer: bool) -> WholeNeed
     if not can_defer:
         return WholeNeed(usual)
     return WholeNeed(usual, nearest.demand.bytes_of_whole(nearest.tokens, samples, True))
+
+
+# Training under a number. See Note [Small calls] in decision/fitting.py.
+
+
+def _may_have_small_calls(model: WatchedModel) -> bool:
+    """A CPU has no size of its own, since all ranks and other programs share its memory."""
+    return not model.run.is_auto and _device_of(model).type == "cuda"
+
+
+def _over_small(model: WatchedModel, nearest: Nearest, samples: int, can_defer: bool) -> WholeNeed:
+    """Returns the activations of a whole call, over the most that a small one may have."""
+    if not (nearest.demand and (allowed := for_small_call(model))):
+        return WholeNeed()
+    fixed = nearest.demand.fixed_bytes
+    return WholeNeed(*((x - fixed) / allowed for x in _need_of_whole(nearest, samples, can_defer)))
+
+
+def for_small_call(model: WatchedModel) -> float:
+    """Returns the most activations of a small call, or 0 if the job has no such calls."""
+    models = watched.models()
+    step_bytes = max(x.short_calls.step_bytes for x in models)  # It is 0 before a backward pass.
+    weights = (limits.transformer.weights for limits in _training_limits())
+    if not (step_bytes and _may_have_small_calls(model)) or max(weights, default=0) < _TOY_WEIGHTS:
+        return 0
+    device = _device_of(model)
+    usual_calls = max(sum(x.short_calls.calls_in_backward.values()) for x in models)
+    return GpuUse(
+        size=room.size_of_gpu(device),
+        free=room.free_bytes(device),
+        allocated=room.allocator_bytes(device, "allocated"),
+        for_step=step_bytes + sum(watched.missing_gradients(device, model).values()),
+        longest=max(map(_activations_of, _training_demands()), default=0),
+        calls=max(usual_calls, sum(map(position_of_call, models)) + 1),
+    ).for_small_call
+
+
+@torch.enable_grad()
+def _activations_of(turn: Demand) -> float:
+    """Returns the least that the call of a measured `turn` would have needed as a whole one."""
+    return turn.bytes_of_whole(turn.tokens, turn.shape.samples, True) - turn.fixed_bytes
+
+
+def _training_limits() -> list[Limits]:
+    return [x for model in watched.models() for x in model.short_calls.training_limits()]
+
+
+def _training_demands() -> list[Demand]:
+    return [x for limits in _training_limits() for x in limits.demands()]
 
 
 # Training under `auto`
@@ -288,21 +344,24 @@ def _room_without_gradients(
     is_on_gpu = device.type == "cuda"
     return Room(
         free=room.free_bytes(device) if is_on_gpu or model.run.is_auto or is_needed else math.inf,
-        below_training_peak=_below_training_peak(device),
+        below_training_peak=_below_training_peak(model, device),
         can_repeat=is_on_gpu and model.failures.can_restart(),
     )
 
 
-def _below_training_peak(device: torch.device) -> float:
+def _below_training_peak(model: WatchedModel, device: torch.device) -> float:
     """Returns the bytes that a call may take now, and still stay below the peak of training."""
     models = watched.models()
     if device.type == "cuda":
-        peak = max(model.short_calls.training_peak for model in models)
-        return peak - room.allocator_bytes(device, "allocated")
+        peak = max(x.short_calls.training_peak for x in models)
+        below = peak - room.allocator_bytes(device, "allocated")
+        if small := for_small_call(model):  # Training may take as much, without any turn.
+            fixed = max((x.fixed_bytes for x in _training_demands()), default=0)
+            return max(below, fixed + small)
+        return below
     are_saved = any(map(position_of_call, models))  # as when a teacher follows its student
     rooms = [0.0]
-    for limits in (x for model in models for x in model.short_calls.training_limits()):
-        for turn in limits.demands():
-            in_use = turn.footprint.saved.kept if are_saved else 0
-            rooms.append(turn.bytes_of_turn(turn.tokens, turn.shape.samples, turn.ranks) - in_use)
+    for turn in _training_demands():
+        in_use = turn.footprint.saved.kept if are_saved else 0
+        rooms.append(turn.bytes_of_turn(turn.tokens, turn.shape.samples, turn.ranks) - in_use)
     return max(rooms)

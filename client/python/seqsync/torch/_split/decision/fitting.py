@@ -1,8 +1,18 @@
 """Step 2: decides whether this rank's batch fits whole, and otherwise on how few ranks it fits.
 
-Under SEQSYNC_SPLIT=N, a call fits if it needs no more memory than a turn has needed. With `auto`,
-it also fits if it leaves a margin in the free memory. All sizes are bytes, and all predictions are
-upper bounds.
+Under SEQSYNC_SPLIT=N, a call fits if it needs no more memory than a turn has needed, or if it is
+small. With `auto`, it also fits if it leaves a margin in the free memory. All sizes are bytes, and
+all predictions are upper bounds.
+
+Note [Small calls]
+Under a number, a call is short only beside a longer one. A run that begins with short batches would
+so give each of them a turn, which costs many times their own time. Until a long batch has come, the
+calls of a step therefore run whole if their activations need at most 1/16 of the GPU. A batch is
+long if it needs more. From then on, its turn sets the peak of memory, and no whole call exceeds it.
+
+The choice follows from the GPU's size and the job's own tensors, so that a run repeats. A job that
+fills most of its GPU has no small calls. The free memory matters only if something outside the job
+has taken the margin, as another process may.
 """
 
 from __future__ import annotations
@@ -15,6 +25,7 @@ from seqsync.torch._split.decision.reasons import CallRoute, Reason
 PROMPT_TOKENS = 1024  # the most that the text encoder of a diffusion model gets for a sample
 USABLE = 0.7  # of the free memory. The rest is for the allocator's gaps and for wrong predictions.
 _HARMLESS = 1 / 16  # of the free memory. No prediction is so wrong that such a call would fail.
+_SMALL = 1 / 16  # of a GPU's size. See Note [Small calls].
 _FOR_IMAGES = 1 / 4  # of the free memory, which a VAE may take without a turn
 _FOR_COMMUNICATORS = 1 / 16  # of the free memory. They stay open, and shorten the longest sample.
 # In less free memory than this many times the gradients, a turn may fail where a whole call fits.
@@ -44,6 +55,26 @@ class Room(NamedTuple):
         return USABLE * (self.free - self.missing_gradients) / self.calls_left
 
 
+class GpuUse(NamedTuple):
+    """Describes a rank's GPU under SEQSYNC_SPLIT=N, before a call."""
+
+    size: float
+    free: float
+    allocated: float  # by the job
+    for_step: float  # that a step in turns adds to that, with its gradients
+    longest: float  # the activations that the largest measured turn would have had as a whole call
+    calls: int = 1  # before one backward pass
+
+    @property
+    def for_small_call(self) -> float:
+        """Has the most activations of a small call, or 0. See Note [Small calls]."""
+        of_step = _SMALL * self.size
+        is_full = self.allocated + self.for_step > USABLE * self.size
+        is_taken = self.for_step + 2 * of_step > self.free
+        has_long_batch = self.calls * self.longest > of_step
+        return 0 if is_full or is_taken or has_long_batch else of_step / self.calls
+
+
 class Prediction(NamedTuple):
     """Holds the memory of a call, from the measured turn that is most like it."""
 
@@ -65,6 +96,7 @@ class BatchFacts(NamedTuple):
     has_large_arguments: bool = False  # of which a turn would copy more than it saves
     is_negligible: bool = False  # beside the turns of another model, as a text encoder is
     over_share: WholeNeed = WholeNeed()  # a ratio: its need over a rank's in the largest turn
+    over_small: WholeNeed = WholeNeed()  # likewise, its activations over the most of a small call
     is_new: bool = False  # it is far longer than any measured turn, or of another kind
     may_measure: bool = False  # no measured turn is much like it, and a forward pass may run
     is_just_measured: bool = False  # by such a pass, which runs once and does not show the loss
@@ -98,9 +130,11 @@ def fit(batch: BatchFacts) -> Fit:
 
 def _if_short(batch: BatchFacts) -> Fit | None:
     """Returns None unless the call is short."""
-    if batch.is_negligible or batch.over_share.usual <= 1:
-        return Fit(Reason.SHORT)
-    return Fit(Reason.SHORT, defers_logits=True) if batch.over_share.deferred <= 1 else None
+    return Fit(Reason.SHORT) if batch.is_negligible else _if_within(batch.over_share, Reason.SHORT)
+
+
+def _if_within(ratio: WholeNeed, reason: Reason) -> Fit | None:
+    return Fit(reason, defers_logits=ratio.usual > 1) if min(ratio) <= 1 else None
 
 
 def _by_memory(need: WholeNeed, allowed: float, free: float) -> Fit:
@@ -114,7 +148,7 @@ def _with_gradients(batch: BatchFacts) -> Fit:
     room, prediction = batch.room, batch.prediction
     short = _if_short(batch)
     if room is None:
-        return short or Fit(Reason.NOT_SHORT)
+        return short or _if_within(batch.over_small, Reason.SMALL) or Fit(Reason.NOT_SHORT)
     turn_fits = prediction is not None and prediction.in_turn[-1] <= room.for_training
     if batch.is_just_measured and turn_fits:  # Only a whole step in turns shows all its memory.
         return Fit(Reason.UNMEASURED)

@@ -96,6 +96,12 @@ class Reason(enum.Enum):
     )
     ABOVE_LIMIT = _Entry(TURN, "it has more tokens than SEQSYNC_SPLIT_ABOVE")
     SHORT = _Entry(WHOLE, "its batch counts as short", remedy=_LOWER_LIMIT)
+    SMALL = _Entry(
+        WHOLE,
+        "no long batch has come yet, and its activations were predicted to need at most 1/16 of "
+        "the GPU",
+        remedy=_LOWER_LIMIT,
+    )
     NOT_SHORT = _Entry(TURN, "SEQSYNC_SPLIT is a number, and it would raise the peak")
     UNMEASURED = _Entry(TURN, "no step like it has been measured in turns")
     TIGHT = _Entry(TURN, "memory is tight, so a forward pass measures it before the decision")

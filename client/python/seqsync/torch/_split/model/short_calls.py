@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
+from seqsync.torch._core.gpu.allocator import allocator_bytes
 from seqsync.torch._sharded.reporting.footprint import Footprint
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.wrapped import WrappedModel
@@ -35,6 +36,7 @@ class ShortCalls:
         self.reasons: set[Reason] = set()  # for the routes of its predicted training calls
         self.has_needed_turn = False  # for memory or balance, and not only to be measured
         self.training_peak = 0  # of the allocator of its GPU, in bytes
+        self.step_bytes = 0  # the most that such a peak was above the memory after its step
         self.awaiting = AwaitingCalls()  # that have run whole
         self.ahead = Ahead()
         self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients
@@ -92,7 +94,9 @@ class ShortCalls:
     def note_peak(self, device: torch.device) -> None:
         """Follows a backward pass in turns, since the script may reset the allocator's peak."""
         if device.type == "cuda":
-            self.training_peak = max(self.training_peak, torch.cuda.max_memory_allocated(device))
+            peak = allocator_bytes(device, "allocated", "peak")
+            self.training_peak = max(self.training_peak, peak)
+            self.step_bytes = max(self.step_bytes, peak - allocator_bytes(device, "allocated"))
 
     def planner(self) -> Planner:
         """Returns the planner for the ranks that meet. It is collective the first time."""

@@ -143,6 +143,11 @@ class Demand:
         growth = self.growth(tokens, samples)
         return self._with_gradients(growth, ranks, True, attention, 0, gradients)
 
+    @property
+    def fixed_bytes(self) -> float:
+        """Has the part of a training call's peak that any turn needs too, however short it is."""
+        return self.bytes_of_turn(0, self.shape.samples, self.ranks)
+
     def cache_of(self, tokens: float) -> float:
         return tokens / self.tokens * self.kv_cache
 

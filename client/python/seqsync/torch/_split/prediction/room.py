@@ -24,14 +24,21 @@ def free_bytes(device: torch.device) -> float:
     """Returns the room for a call. It waits for no GPU, and leaves the allocator's peak alone."""
     if device.type != "cuda":
         return _free_on_host()
-    unused, total = torch.cuda.mem_get_info(device)
+    unused, _ = torch.cuda.mem_get_info(device)
     if torch.cuda.get_device_properties(device).is_integrated:  # CUDA counts the page cache as used
         unused = _available_on_host()
-    fraction_of = getattr(torch.cuda, "get_per_process_memory_fraction", None)  # since PyTorch 2.6
-    allowed = total * min(fraction_of(device) if fraction_of else 1, 1)  # cudaMallocAsync has more
+    allowed = size_of_gpu(device)
     usable = min(unused + allocator_bytes(device, "reserved"), allowed)
     step = allowed / _STEPS
     return float((usable - allocator_bytes(device, "allocated")) // step * step)
+
+
+def size_of_gpu(device: torch.device) -> float:
+    """Returns the most that this process could allocate, if it had the GPU to itself."""
+    _, total = torch.cuda.mem_get_info(device)
+    fraction_of = getattr(torch.cuda, "get_per_process_memory_fraction", None)  # since PyTorch 2.6
+    fraction = min(fraction_of(device) if fraction_of else 1, 1)  # cudaMallocAsync has more
+    return float(total * fraction)
 
 
 def _free_on_host() -> float:

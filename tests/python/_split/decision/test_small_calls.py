@@ -1,0 +1,114 @@
+"""Under a number, batches that need little of the GPU run whole until a long one has come."""
+
+import mock_gpu
+import pytest
+import torch
+from support.gpus import join
+from support.split.auto import chosen_sizes
+from support.split.variable import set_variable
+from support.versions import needs
+from torch import nn
+
+import seqsync.torch
+from seqsync.compare.probe._fits import FitWatch
+from seqsync.torch._split.calls import fitting_facts
+
+pytestmark = [pytest.mark.slow, needs("torch", "2.9", "the count of activations")]
+
+WIDTH = 1024
+GPU_MIB = 16000  # A sixteenth holds the activations of about 10,000 tokens.
+GPU = mock_gpu.settings(without_values=True, memory_mib=GPU_MIB)
+WHOLE, SPLIT = 1, 2
+
+
+class Run:
+    def __init__(self, folder):
+        join(folder)
+        self.log = set_variable(2)
+        with torch.device("cuda"):
+            layers = (
+                nn.Sequential(nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH))
+                for _ in range(2)
+            )
+            self.model = nn.parallel.DistributedDataParallel(nn.Sequential(*layers))
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.0)
+
+    def loss(self, tokens):
+        return self.model(torch.zeros(1, tokens, WIDTH, device="cuda")).mean()
+
+    def train(self, *lengths, calls=1):
+        """Returns the number of ranks for the last call of each step."""
+        found = []
+        for tokens in lengths:
+            with chosen_sizes() as sizes:
+                sum(self.loss(tokens) for _ in range(calls)).backward()
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            found.append(sizes[-1])
+        return found
+
+    def validates_whole(self, tokens):
+        before = seqsync.torch.explain(self.model).batches.split
+        with torch.no_grad():
+            self.loss(tokens)
+        return seqsync.torch.explain(self.model).batches.split == before
+
+
+def _before_and_after_a_long_batch(folder):
+    run = Run(folder)
+    assert run.train(2000, 2000, 3000, 7000, 7000) == [SPLIT, WHOLE, WHOLE, SPLIT, WHOLE]
+    assert run.validates_whole(7000)
+    assert run.train(12000, 7000, 6000) == [SPLIT, SPLIT, WHOLE]
+    return run.log
+
+
+def test_small_batches_run_whole_until_a_long_one_has_come(gpus, tmp_path):
+    log, _ = gpus(_before_and_after_a_long_batch, tmp_path, env=GPU)
+    assert sum("1/16 of the GPU" in line for line in log) == 1
+
+
+def _with_other_calls(folder):
+    run = Run(folder)
+    assert run.train(7000, 7000) == [SPLIT, WHOLE]
+    run.model.module[0].requires_grad_(False)
+    with run.model.no_sync():  # DDP would wait for the frozen weights.
+        assert run.train(7000, 7000) == [SPLIT, WHOLE]
+        assert run.train(7000, 7000, calls=3) == [SPLIT, SPLIT]
+
+
+@pytest.mark.thorough
+def test_other_trained_weights_are_measured_and_several_calls_share_the_limit(gpus, tmp_path):
+    gpus(_with_other_calls, tmp_path, env=GPU)
+
+
+def _on_a_full_gpu(folder):
+    run = Run(folder)
+
+    def need_of_step(size):
+        torch.cuda.reset_peak_memory_stats()
+        assert run.train(7000) == [size]
+        return torch.cuda.max_memory_allocated() - torch.cuda.memory_allocated()
+
+    in_turns, whole = need_of_step(SPLIT), need_of_step(WHOLE)
+    torch.cuda.empty_cache()
+    left = whole - (1 << 20)
+    assert in_turns < left
+    _held = torch.empty(torch.cuda.mem_get_info()[0] - left, dtype=torch.uint8, device="cuda")
+    need_of_step(SPLIT)
+
+
+@pytest.mark.thorough
+def test_a_small_batch_takes_turns_where_a_whole_call_would_not_fit(gpus, tmp_path):
+    gpus(
+        _on_a_full_gpu, tmp_path, env=GPU | {"PYTORCH_CUDA_ALLOC_CONF": "expandable_segments:True"}
+    )
+
+
+def _compared(folder):
+    FitWatch().install(fitting_facts)
+    return Run(folder).train(2000, 2000)
+
+
+@pytest.mark.thorough
+def test_a_comparison_splits_small_batches(gpus, tmp_path):
+    assert gpus(_compared, tmp_path, env=GPU) == [[SPLIT, SPLIT]] * 2
