@@ -3,6 +3,7 @@
 import contextlib
 import faulthandler
 import io
+import os
 
 import mock_gpu
 import torch
@@ -28,6 +29,7 @@ def measure(build, inputs, folder, deadline):
     plain = torch.cuda.max_memory_allocated() - weights
 
     set_variable(2)
+    os.environ["SEQSYNC_SPLIT_ABOVE"] = "0"  # These few layers need little of the GPU.
     wrapped = torch.nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
     weights = torch.cuda.memory_allocated()
     _, few, many = (_step(wrapped, inputs, quarters) for quarters in (1, 1, 4))

@@ -14,6 +14,7 @@ from dry_run import ranks, timeline
 from suite.gpu_ranks import run_on_gpus
 from support.split.variable import set_variable
 
+from seqsync.torch._split.calls import fitting_facts
 from whole_jobs import stand_ins
 from whole_jobs.catalogue import RECIPES
 from whole_jobs.observer import Observer, Phase
@@ -113,6 +114,7 @@ def _rank(job, module, folder, log, new_observer):
     if job.is_split:
         if recipe.shards_weights:
             os.environ["SEQSYNC_SPLIT_CALLS"] = "all"
+        fitting_facts.for_small_call = lambda _: 0  # A sample is long at real depth on a real GPU.
         set_variable("auto" if job.is_auto else job.gpus)
     sys.argv = [module, f"--length={job.length}", f"--layers={job.layers}", *recipe.arguments]
     sys.argv += job.arguments
