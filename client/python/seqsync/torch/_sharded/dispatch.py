@@ -84,7 +84,6 @@ class _Entry(NamedTuple):
     may_be_patch: bool = False
 
 
-@compat.uncompiled
 def on_function(func: Function, args: Sequence[object], kwargs: Kwargs) -> Any:
     """Finds the rule of `func`, and returns the result of the call."""
     entry = _look_up(func)
@@ -139,9 +138,19 @@ def dispatch(
     """Returns `func(*args, **kwargs)`, computed by `rule` if possible."""
     if log := operand_log.current():
         read = operand_log.values_read(name, args, kwargs, writes)
-        return log.run(
-            name, read, writes, lambda: dispatch(func, args, kwargs, name, rule, writes, query)
-        )
+        return log.run(name, read, writes, _dispatch, func, args, kwargs, name, rule, writes, query)
+    return _dispatch(func, args, kwargs, name, rule, writes, query)
+
+
+def _dispatch(
+    func: Function,
+    args: Sequence[object],
+    kwargs: Kwargs,
+    name: str,
+    rule: Rule | None,
+    writes: bool,
+    query: Handler | None,
+) -> Any:
     if views.rewinding.period:  # a checkpoint is recomputing
         args, kwargs = each_tensor((args, kwargs), views.as_before)
     signature = None

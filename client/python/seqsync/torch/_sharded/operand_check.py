@@ -249,7 +249,7 @@ class Operands:
         values = self._values
         checksums = [x if isinstance(x, int) else zlib.crc32(x.tobytes()) for x in values]
         rows = [
-            (x.name, x.numbers, x.graph.digest, [checksums[i] for i in x.tensors])
+            (x.name, x.numbers, x.graph.digest, list(map(checksums.__getitem__, x.tensors)))
             for x in self._log.entries
         ]
         return zlib.crc32(repr(rows).encode())

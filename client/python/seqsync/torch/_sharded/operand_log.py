@@ -13,6 +13,7 @@ each rank, so its results and gradients must be equal on all ranks, and get entr
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import sys
 import threading
@@ -27,7 +28,6 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from seqsync._packages import is_of_seqsync
 from seqsync._patching import patched
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 FOLDED = 1021  # elements that stand for a larger tensor; a prime, so that rows do not line up
 _EXPANDED_MAX = 1 << 20  # elements, up to which a tensor's summary does not depend on its strides
-_NUMBERS = bool, int, float, complex, torch.dtype
+_NUMBERS = frozenset([bool, int, float, complex, torch.dtype])
 # These read no values of their other operands, and may name this rank's device.
 CONVERSIONS = frozenset("to cuda type type_as view_as reshape_as expand_as".split())
 # With `beta=0`, these do not read their first operand.
@@ -80,7 +80,8 @@ class LoggedGraph(NamedTuple):
     digest: int = 0  # of their names and numbers
 
 
-class LoggedOperator(NamedTuple):
+@dataclasses.dataclass(slots=True)
+class LoggedOperator:
     """One operator."""
 
     name: str
@@ -121,6 +122,7 @@ class OperandLog:
         self.trains_on_choices = False  # as a router does, and unlike an accuracy
         self.is_compiled = False  # a graph has run, whose results are not logged
         self.has_tensor_hooks = False  # the model has registered one
+        self.has_new_memory = False  # it has called a function such as `torch.empty`
         self.has_functions = False  # it has applied a custom autograd function
         self.has_inner_backward = False  # it has run a backward pass itself
         self.has_changed_gradients = False  # in a hook
@@ -130,53 +132,60 @@ class OperandLog:
         self._chosen = WeakIdKeyDictionary()  # the tensors that follow from such a choice
 
     def run(
-        self, name: str, operands: Sequence[object], writes: bool, compute: Callable[[], T]
+        self,
+        name: str,
+        operands: Sequence[object],
+        writes: bool,
+        compute: Callable[..., T],
+        *arguments: object,
     ) -> T:
-        """Records an operator of the model, but not those that its rule runs on this rank."""
-        frame = _caller()
-        if is_of_seqsync(frame) or _is_in_own_hook():
-            return paused(compute)
-        position = len(self.entries)
-        self._add_operands(name, () if name in CONVERSIONS else operands, frame)
-        follows_choice = self._has_chosen(operands)
+        """Records an operator of the model, but not those that its rule runs on this rank.
+
+        Returns `compute(*arguments)`. It runs for each operator, and so makes few calls.
+        """
+        frame, is_of_seqsync = _caller()
+        if is_of_seqsync or (running.script_hook and _is_in_own_hook()):
+            return paused(compute, *arguments)
+        entry = self._add_entry(name, frame)
+        given = _sharded_in(operands) if name in CONVERSIONS else self._describe(operands, entry)
+        follows_choice = self.has_choices and self._has_chosen(operands)
         self.trains_on_choices |= follows_choice and writes  # through any view of the target
-        result = paused(compute)
+        result = paused(compute, *arguments)
         if isinstance(result, int) and len(operands) == 1 and name not in _EXPORTS:
             # It is a query such as `data_ptr()`, which an autotuner repeats by its rank's clock.
             self.entries.pop()
             return result
-        self._link(position, operands, result, writes)
+        self._link(entry, given, result, writes)
         if name in _EXPORTS:
             self._add_result(name, [result.tobytes() if isinstance(result, np.ndarray) else result])
             return result
-        # In these cases, a plain result may have values that no entry has shown.
-        is_unlogged = writes or name in CONVERSIONS or name.startswith(("new_", "_base", "empty"))
         for x in result if isinstance(result, tuple) else [result]:
             if isinstance(x, Tensor):
-                self._note_tensor(name, operands[0] if operands else None, x, is_unlogged)
+                self._note_tensor(name, operands[0] if operands else None, x, writes)
                 if follows_choice:
                     self._note_chosen(x)
         return result
 
     def _link(
-        self, position: int, operands: Sequence[object], result: object, writes: bool
+        self, entry: LoggedOperator, given: list[Sharded], result: object, writes: bool
     ) -> None:
-        """Joins the entry at `position` to the entries that have made its sharded operands."""
-        entry = self.entries[position]
-        given = _sharded_in(operands)
-        made = [y for y in _sharded_in([result]) if id(y) not in map(id, given)]
+        """Joins `entry` to the entries that have made its sharded operands, which are `given`."""
+        made = [result] if type(result) is Sharded else _sharded_in([result])
+        if made and not set(map(id, given)).isdisjoint(map(id, made)):
+            made = [y for y in made if id(y) not in map(id, given)]
         if not writes:
-            is_read = not made or entry.name in _LAST_READS
-            entry = self.entries[position] = entry._replace(users=[], is_read=is_read)
+            entry.users = []
+            entry.is_read = not made or entry.name in _LAST_READS
         for x in given:
             if x.users is not None:
                 x.users.append(entry)
-            if root_of(x).is_from_unknown_code and _reads_values(entry.name, x, made):
+            root = x.family.root if x.family else x
+            if root.is_from_unknown_code and _reads_values(entry.name, x, made):
                 self._describe_tensor(x.local, entry)
         for x in made:
             x.users = entry.users
 
-    def _note_tensor(self, name: str, operand: object, x: Tensor, is_unlogged: bool) -> None:
+    def _note_tensor(self, name: str, operand: object, x: Tensor, writes: bool) -> None:
         """Notes the precision of the result `x`, and what the model can learn of its values."""
         with compat.without_subclasses():
             dtype = x.dtype
@@ -188,12 +197,13 @@ class OperandLog:
             self.has_choices = True
             self._note_chosen(x)
         self.has_16_bits |= dtype.is_floating_point and dtype.itemsize <= 2
-        if is_unlogged:
+        if type(x) is not Tensor and not shape:
             return
-        if type(x) is Tensor:
-            self._add_result(name, [x])
-        elif shape:  # it may count the choices, as that of `nonzero` does
-            self._add_result(name, [shape])
+        # In these cases, a plain result may have values that no entry has shown.
+        if writes or name in CONVERSIONS or name.startswith(("new_", "_base", "empty")):
+            return
+        # A shape may count the choices, as that of `nonzero` does.
+        self._add_result(name, [x if type(x) is Tensor else shape])
 
     def _note_chosen(self, x: Tensor) -> None:
         """Notes a tensor that follows from a choice."""
@@ -212,7 +222,7 @@ class OperandLog:
 
     def _add_result(self, name: str, values: Iterable[object]) -> None:
         operator = self.entries[-1]
-        entry = operator._replace(name=name, numbers=[], tensors=[], is_result=True)
+        entry = dataclasses.replace(operator, name=name, numbers=[], tensors=[], is_result=True)
         self._describe(values, entry)
         self.entries.append(entry)
 
@@ -221,9 +231,10 @@ class OperandLog:
         if not _is_in_own_hook():
             operands = list(operands)
             self.trains_on_choices |= self._has_chosen(operands)
-            self._add_operands(name, operands, _caller(skips_seqsync=True))
-            if graph:
-                self.entries[-1] = self.entries[-1]._replace(graph=graph)
+            frame, _ = _caller(skips_seqsync=True)
+            entry = self._add_entry(name, frame)
+            entry.graph = graph or entry.graph
+            self._describe(operands, entry)
 
     def note_unknown(self, x: Sharded) -> None:
         """Has later operators log the whole `x`, which a kernel without a rule may have written."""
@@ -236,12 +247,12 @@ class OperandLog:
         if _is_dense(x):
             self._positions.pop(x.untyped_storage(), None)
 
-    def _add_operands(self, name: str, operands: Iterable[object], frame: FrameType) -> None:
+    def _add_entry(self, name: str, frame: FrameType) -> LoggedOperator:
         entry = LoggedOperator(name, frame.f_code.co_filename, frame.f_lineno, [], [])
         if running.script_hook:
             running.script_hook.before_entry(self.entries)
-        self._describe(operands, entry)
         self.entries.append(entry)
+        return entry
 
     def add_outputs(self, model_name: str, tensors: list[Tensor], line: str) -> None:
         """Ends the log with two entries: the outputs that need a gradient, and the others."""
@@ -251,17 +262,21 @@ class OperandLog:
             self._describe((x for x in tensors if x.requires_grad == is_trained), entry)
             self.entries.append(entry)
 
-    def _describe(self, values: Iterable[Any], entry: LoggedOperator) -> None:
+    def _describe(self, values: Iterable[Any], entry: LoggedOperator) -> list[Sharded]:
+        """Adds `values` to `entry`. Returns the sharded ones, which need no description."""
+        sharded = []
         for x in values:
             kind = type(x)
-            if kind is Tensor:
+            if kind is Sharded:
+                sharded.append(x)
+            elif kind is Tensor:
                 self._describe_tensor(x, entry)
             elif kind is nn.Parameter:
                 self.weights.add(id(x))
-            elif is_constant(x):
+            elif kind in _NUMBERS or (kind is str and is_constant(x)):
                 entry.numbers.append(x)
             elif kind is tuple or kind is list:
-                self._describe(x, entry)
+                sharded += self._describe(x, entry)
             elif kind is bytes:
                 entry.numbers.append(zlib.crc32(x))
             elif kind is slice:
@@ -270,6 +285,7 @@ class OperandLog:
                 entry.numbers.append(x.item())
             elif isinstance(x, float):
                 entry.numbers.append(float(x))
+        return sharded
 
     def _describe_tensor(self, x: Tensor, entry: LoggedOperator) -> None:
         if not _is_dense(x):
@@ -332,6 +348,11 @@ def note_changed_gradient() -> None:
         active.log.has_changed_gradients = True
 
 
+def note_new_memory() -> None:
+    if active.log:
+        active.log.has_new_memory = True
+
+
 def current() -> OperandLog | None:
     return None if active.is_paused or compat.in_transform() else active.log
 
@@ -381,17 +402,19 @@ def _is_in_own_hook() -> bool:
 
 def values_read(
     name: str, args: Sequence[object], kwargs: Mapping[str, object], writes: bool
-) -> list[object]:
+) -> Sequence[object]:
     """Returns the operands without the target, which may have no values yet."""
+    if not kwargs:
+        return args[writes:]
     skipped = writes or (name in _SCALED_SUMS and bool(kwargs.get("beta") == 0))
     return [*args[skipped:], *(x for key, x in kwargs.items() if key not in ("out", "device"))]
 
 
-def paused(compute: Callable[[], T]) -> T:
+def paused(compute: Callable[..., T], *arguments: object) -> T:
     was_paused = active.is_paused
     active.is_paused = True
     try:
-        return compute()
+        return compute(*arguments)
     finally:
         active.is_paused = was_paused
 
@@ -421,15 +444,17 @@ def summary(x: Tensor) -> Tensor | StartedChecksum:
         return torch.cat([flat[:end].view(-1, FOLDED).sum(0), flat[end:]])
 
 
-def _caller(skips_seqsync: bool = False) -> FrameType:
+def _caller(skips_seqsync: bool = False) -> tuple[FrameType, bool]:
+    """Returns the frame that has called the running operator, and whether it is seqsync's."""
     frame = sys._getframe(1)
-    while frame.f_back and (
-        _only_passes(frame.f_globals.get("__name__")) or (skips_seqsync and is_of_seqsync(frame))
-    ):
+    while True:
+        only_passes, is_own = _role_of(frame.f_globals.get("__name__"))
+        if not frame.f_back or not (only_passes or (skips_seqsync and is_own)):
+            return frame, is_own
         frame = frame.f_back
-    return frame
 
 
 @functools.lru_cache(4096)
-def _only_passes(module_name: object) -> bool:
-    return str(module_name).startswith(_PASSING)
+def _role_of(module_name: object) -> tuple[bool, bool]:
+    """Returns whether a Python module only passes operators on, and whether it is seqsync's."""
+    return str(module_name).startswith(_PASSING), str(module_name).startswith("seqsync.")

@@ -89,7 +89,7 @@ def _check_divided_by_experts(entry: FsdpParameter, is_marked: bool, world_size:
             f"{text}; pass fully_shard a mesh of all ranks. In place of tensor or pipeline "
             f"parallelism, {SHARD_REMEDY}"
         )
-    further = parameter.placements[entry.mesh_axes :]
+    further = parameter.placements[entry.mesh.ndim :]
     if not all(placement.is_shard(0) for placement in further):
         raise UnsupportedError(
             f"{text}, and tensor parallelism over the others, which seqsync does not support; "

@@ -37,6 +37,7 @@ from seqsync.torch._sharded.tensor import (
 )
 
 now = itertools.count(1).__next__  # orders checkpoints, and the moments when tensors become whole
+_latest_whole = 0  # the latest of those moments
 
 _PRUNE_EVERY = 64  # views, after which a family forgets the dead ones
 SOURCE = torch.empty(0, device="meta")  # marks the place of a view's source among arguments
@@ -83,7 +84,8 @@ rewinding = _Rewinding()
 def rewound(since: int) -> Iterator[None]:
     """Operators get the tensors that have become whole after `since` as they were split."""
     previous = dict(vars(rewinding))
-    rewinding.period = range(since, now())
+    # Usually none has, and then no operator needs to search its operands.
+    rewinding.period = range(since, now()) if _latest_whole >= since else None
     rewinding.copies = {}
     try:
         yield
@@ -290,12 +292,13 @@ def repeat_all(paths: Sequence[Sequence[ViewStep]], root: Tensor) -> list[Tensor
 
 def _remember_shard(x: Sharded) -> None:
     """Keeps the shard of `x`, which has the gradient of earlier uses and serves `as_before`."""
+    global _latest_whole
     source = from_local(x.call, x.local, x.axes, x.placement)
     source.misses_gradient = x.misses_gradient
     source.logits_trace = x.logits_trace
     source.template = x.template
     x.origin = source
-    x.whole_since = now()
+    x.whole_since = _latest_whole = now()
 
 
 def follow(x: Sharded) -> None:
