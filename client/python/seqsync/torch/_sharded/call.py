@@ -13,7 +13,7 @@ import contextlib
 import math
 import sys
 import threading
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
@@ -120,11 +120,14 @@ def options_for(runtime: Runtime) -> CallOptions:
     return turn.options if turn.runtime is runtime else turn.options.for_another_model()
 
 
-def with_options(**changes: Any) -> contextlib.AbstractContextManager[None]:
+@contextlib.contextmanager
+def with_options(**changes: Any) -> Iterator[CallOptions]:
     """Changes some options of the running turn, for the calls that begin inside the block."""
     turn = running.turn
     assert turn
-    return patched(running, "turn", turn._replace(options=turn.options._replace(**changes)))
+    options = turn.options._replace(**changes)
+    with patched(running, "turn", turn._replace(options=options)):
+        yield options
 
 
 class SplitCall(Call):
@@ -160,7 +163,7 @@ class SplitCall(Call):
         self.largest_untiled = 0, ""
         self.outside_parameters = Digest()  # those outside the model that the call has used
         self.parameters: set[int] = set()  # the ids of the model's
-        self.parameter_tables: list[Any] = []  # of its modules, in which FSDP replaces them
+        self.parameter_tables: deque[Any] = deque()  # of its modules, in which FSDP replaces them
         self.hooked: set[int] = set()  # of those whose hooks need the whole gradient
         self.has_hooks = False  # of the script, on modules; they may differ between ranks
         self.surrounding_hooks: Callable[[], contextlib.AbstractContextManager[None]] = (

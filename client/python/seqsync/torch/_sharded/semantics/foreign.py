@@ -15,6 +15,7 @@ graph behind the operand, and leaves marks on the nodes so that later searches e
 from __future__ import annotations
 
 import weakref
+from collections import deque
 from typing import Any
 
 import torch
@@ -119,11 +120,21 @@ def is_parameter(call: SplitCall, x: Tensor) -> bool:
     if id(x) not in call.parameters and isinstance(x, nn.Parameter):
         if fsdp1.is_managed(x) and fsdp1.is_accepted(call.context.module):
             return True
-        call.parameters.update(map(id, tree.tensors_in(call.parameter_tables)))
-        if id(x) not in call.parameters:
-            call.parameter_tables = tree.listed_tables(call.context.module)
-            call.parameters.update(map(id, tree.tensors_in(call.parameter_tables)))
+        if not _find_in_tables(call, x):  # A table may be new.
+            call.parameter_tables = deque(tree.listed_tables(call.context.module))
+            return _find_in_tables(call, x)
     return id(x) in call.parameters
+
+
+def _find_in_tables(call: SplitCall, x: Tensor) -> bool:
+    """Goes on where the last search has ended, since layers mostly run in the order of tables."""
+    tables = call.parameter_tables
+    for _ in range(len(tables)):
+        call.parameters.update(map(id, tables[0].values()))
+        if id(x) in call.parameters:
+            return True
+        tables.rotate(-1)
+    return False
 
 
 def _is_covered(call: SplitCall, x: Tensor) -> bool:
