@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import operator
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import torch
@@ -59,6 +59,35 @@ def modules(root: nn.Module) -> Sequence[nn.Module]:
     if any(_overrides(kind, "named_modules") for kind in set(map(type, found))):
         return list(root.modules())
     return list(found)
+
+
+def named_modules(root: nn.Module, prefix: str = "") -> list[tuple[str, nn.Module]]:
+    """Returns each module with its first name."""
+    found: dict[nn.Module, str] = {}
+    pending: list[tuple[str, nn.Module | None]] = [(prefix, root)]
+    while pending:
+        path, module = pending.pop()
+        if module is not None and module not in found:
+            found[module] = path
+            start = f"{path}." if path else ""
+            for name, child in reversed(module._modules.items()) if module._modules else ():
+                pending.append((start + name, child))
+    if any(_overrides(kind, "named_modules") for kind in set(map(type, found))):
+        return list(root.named_modules(prefix=prefix))
+    return list(zip(found.values(), found, strict=True))
+
+
+@_shared
+def named_parameters(root: nn.Module) -> Mapping[str, nn.Parameter]:
+    """Returns each of the `parameters` under its first name."""
+    if _overrides(type(root), "named_parameters"):
+        return dict(root.named_parameters())
+    found: dict[int, tuple[str, nn.Parameter]] = {}
+    for path, module in named_modules(root):
+        for name, p in module._parameters.items():
+            if p is not None and id(p) not in found:
+                found[id(p)] = f"{path}.{name}" if path else name, p
+    return dict(found.values())
 
 
 def _overrides(kind: type, method: str) -> bool:

@@ -37,7 +37,7 @@ def replicated_parameters(module: nn.Module, world_size: int) -> dict[str, nn.Pa
     managed = _managed_by_fsdp(module, world_size)
     managed.update(map(id, experts.plain_parameters(module)))
     replicated = {}
-    for name, parameter in module.named_parameters():
+    for name, parameter in tree.named_parameters(module).items():
         if is_partitioned(parameter):
             _check_partitioned_over_all(name, parameter, world_size)
         # `torch.func.functional_call` puts other tensors in the place of parameters.

@@ -28,6 +28,7 @@ from seqsync.torch._transport.memory import read_bytes
 from seqsync.torch._transport.parts import as_bytes, as_words, dense_words, parts_of
 
 _SAMPLE = 32  # elements of each part, at least
+_SMALL_BYTES = 1024  # A digest of so small a part reads all of it, which takes fewer kernels.
 _CHUNK = 1 << 22  # elements that are sent at once
 # The difference that counts as rounding, relative to the largest element that is compared.
 _ROUNDING = {torch.float64: 3e-5, torch.float32: 3e-5, torch.float16: 2e-3, torch.bfloat16: 1.6e-2}
@@ -74,7 +75,10 @@ def digests(parts: Parts, in_full: Container[str]) -> dict[str, int]:
     pieces = []
     for name, own_parts in parts.items():
         for part in own_parts:
-            own = [_sample(part), *(_word_sum(part) if name in in_full else ())]
+            if part.nbytes <= _SMALL_BYTES:
+                own = [(part if part.dtype in _ROUNDING else as_words(part)).flatten()]
+            else:
+                own = [_sample(part), *(_word_sum(part) if name in in_full else ())]
             pieces += own
             names += [name] * len(own)
     results = dict.fromkeys(parts, 0)

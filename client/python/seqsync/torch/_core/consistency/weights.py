@@ -43,23 +43,26 @@ def of_module(module: nn.Module, parameters: Mapping[str, nn.Parameter]) -> dict
     """
     kept = set(map(id, parameters.values()))
     found: dict[str, Tensor] = dict(parameters)
-    for path, child in module.named_modules(remove_duplicate=False):
-        prefix = f"{path}." if path else ""
-        for name, parameter in compat.parameters_of(child).items():
+
+    def add(prefix: str, owner: nn.Module) -> None:
+        for name, parameter in compat.parameters_of(owner).items():
             if parameter is not None and id(parameter) in kept:
                 found[prefix + name] = parameter
-                if (scales := _int8_scales(child, parameter)) is not None:
-                    found[f"{prefix}{name}.SCB"] = scales
-        for name, buffer in compat.buffers_of(child).items():
+                if "SCB" in vars(parameter) and (x := _int8_scales(owner, parameter)) is not None:
+                    found[f"{prefix}{name}.SCB"] = x
+        for name, buffer in compat.buffers_of(owner).items():
             if buffer is not None and _is_quantized(buffer):
                 found[prefix + name] = buffer
+        for name, child in compat.modules_of(owner).items():
+            if child is not None:
+                add(f"{prefix}{name}.", child)
+
+    add("", module)
     return {name: x for name, x in found.items() if replicas.has_values(x)}
 
 
 def _int8_scales(layer: nn.Module, parameter: Tensor) -> Tensor | None:
     """The first call of a `Linear8bitLt` of bitsandbytes moves them from its weight to itself."""
-    if "SCB" not in vars(parameter):
-        return None
     scales: Tensor | None = vars(parameter)["SCB"]
     return getattr(getattr(layer, "state", None), "SCB", None) if scales is None else scales
 

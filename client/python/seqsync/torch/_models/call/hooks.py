@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import FunctionType, MethodType
 from typing import NamedTuple
 
@@ -111,15 +111,25 @@ def is_of_script(hook: object, sources: tuple[str, ...] = _MODULE_HOOK_SOURCES) 
     return not source.startswith(sources)
 
 
+def any_of_script(hooks: Iterable[object], sources: tuple[str, ...]) -> bool:
+    """Asks `is_of_script` once for all plain functions of a file, as each weight may have one."""
+    by_file = {
+        id(x.__globals__ if type(x) is FunctionType and "__wrapped__" not in vars(x) else x): x
+        for x in hooks
+    }
+    return any(is_of_script(hook, sources) for hook in by_file.values())
+
+
 def count_hooks(model: nn.Module, with_parameters: bool) -> Counts:
     """Returns the number of the script's hooks at each place where this rank has any."""
     counts = {}
     paths = functools.cache(lambda: {x: path for path, x in model.named_modules()})
-    for module in None, *tree.modules(model):
+    for module in None, *compat.with_hooks(tree.modules(model)):
         for kind, table in compat.hook_tables(module).items():
             if table and (count := sum(map(is_of_script, table.values()))):
                 counts[_Place(_EVERY_MODULE if module is None else paths()[module], kind)] = count
-    if with_parameters and any(map(_is_hooked, tree.all_parameters(model))):
+    hooks = compat.hooks_of_weights(tree.all_parameters(model)) if with_parameters else []
+    if any_of_script(hooks, _PARAMETER_HOOK_SOURCES):
         named = model.named_parameters()
         counts |= {_Place(path, "parameter"): 1 for path, p in named if _is_hooked(p)}
     return counts

@@ -19,6 +19,8 @@ from torch import Tensor
 
 from seqsync.torch._core.gpu import allocator
 from seqsync.torch._internals import compat
+from seqsync.torch._split.backward.gradients import removing_hooks
+from seqsync.torch._split.state.weight_access import gradients_of
 
 
 class IdleBuckets:
@@ -33,21 +35,23 @@ class IdleBuckets:
 
         A gradient from before the block stays where it is, since the script may have a view of it.
         """
-        with contextlib.ExitStack() as hooks:
+        slots = compat.bucket_slots(ddp)
+        with removing_hooks() as handles:
             with torch.enable_grad():
-                for p, slot in compat.bucket_slots(ddp):
-                    if p.requires_grad and p.grad is None:
+                for (p, slot), grad in zip(slots, gradients_of([p for p, _ in slots]), strict=True):
+                    if p.requires_grad and grad is None:
                         hook = functools.partial(self._move_in, p, slot)
-                        hooks.enter_context(compat.node_of(p).register_hook(hook))
+                        handles.append(compat.node_of(p).register_hook(hook))
             yield
 
     def _move_in(self, p: Tensor, slot: Tensor, *_: object) -> None:
-        grad = p.grad
+        (grad,) = gradients_of([p])
         if type(grad) is not Tensor or grad.layout != torch.strided or id(p) in self._held:
             return
         if (grad.shape, grad.dtype, grad.device) == (slot.shape, slot.dtype, slot.device):
-            strides = torch.empty_like(grad, device="meta").stride()  # as for channels_last
-            grad.data = slot.as_strided(grad.shape, strides).copy_(grad)
+            # It may have other strides, as for channels_last.
+            dense = grad if grad.is_contiguous() else torch.empty_like(grad, device="meta")
+            grad.data = slot.as_strided(grad.shape, dense.stride()).copy_(grad)
             self._held[id(p)] = p, grad
 
     @contextlib.contextmanager
@@ -58,13 +62,16 @@ class IdleBuckets:
         of the activations shrinks, as in the plain run. Leaving earlier would put a third copy
         of a large embedding's gradient beside the new one and its quotient.
         """
-        with contextlib.ExitStack() as hooks:
+        held = list(self._held.values())
+        with removing_hooks() as handles:
             with torch.enable_grad():
-                for p, grad in list(self._held.values()):
-                    if p.requires_grad and p.grad is grad:
+                for (p, grad), present in zip(
+                    held, gradients_of([p for p, _ in held]), strict=True
+                ):
+                    if p.requires_grad and present is grad:
                         hook = functools.partial(self._move_out_unless_added_to, p)
-                        hooks.enter_context(compat.node_of(p).register_prehook(hook))
-                        hooks.enter_context(p.register_post_accumulate_grad_hook(self._move_out))
+                        handles.append(compat.node_of(p).register_prehook(hook))
+                        handles.append(p.register_post_accumulate_grad_hook(self._move_out))
                     else:  # The pass may skip this weight, and DDP would still overwrite its slot.
                         self._move_out(p)
             yield

@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
+from torch.utils.hooks import RemovableHandle
 
 from seqsync import _patches
 from seqsync._graphs import walk
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
-from seqsync.torch._split.state.weight_access import GradientUse
+from seqsync.torch._split.state.weight_access import GradientUse, gradients_of
 
 Grads = Sequence[Tensor | None]
 
@@ -90,14 +92,9 @@ def at_leaves(change: Callable[[Tensor, Tensor], Tensor | None]) -> Iterator[Non
     Both therefore see the values of the plain run.
     """
     hooked: set[Node] = set()
-    hooks = contextlib.ExitStack()
 
-    def add_hook(node: Node, leaf: Tensor) -> None:
-        def hook(grads: tuple[Tensor | None]) -> tuple[Tensor | None]:
-            return (None if grads[0] is None else change(leaf, grads[0]),)
-
-        hooked.add(node)
-        hooks.enter_context(node.register_prehook(hook))
+    def hook(leaf: Tensor, grads: tuple[Tensor | None]) -> tuple[Tensor | None]:
+        return (None if grads[0] is None else change(leaf, grads[0]),)
 
     def run(original: Callable[..., object], roots: Any, *args: Any, **kwargs: Any) -> object:
         if not phases.of_thread(phases.Phase.BACKWARD):  # another thread trains something else
@@ -105,11 +102,23 @@ def at_leaves(change: Callable[[Tensor, Tensor], Tensor | None]) -> Iterator[Non
         is_inner = compat.in_backward()  # a reentrant checkpoint's, whose inputs are leaves too
         for node, leaf in leaves_of(nodes_of(roots)).items():
             if node not in hooked and (not is_inner or isinstance(leaf, nn.Parameter)):
-                add_hook(node, leaf)
+                hooked.add(node)
+                handles.append(node.register_prehook(functools.partial(hook, leaf)))
         return original(roots, *args, **kwargs)
 
-    with hooks, _patches.autograd_engine.wrapped(run):
+    with removing_hooks() as handles, _patches.autograd_engine.wrapped(run):
         yield
+
+
+@contextlib.contextmanager
+def removing_hooks() -> Iterator[list[RemovableHandle]]:
+    """Removes the hooks that the block adds to the result. An `ExitStack` takes much longer."""
+    handles: list[RemovableHandle] = []
+    try:
+        yield handles
+    finally:
+        for handle in handles:
+            handle.remove()
 
 
 @contextlib.contextmanager
@@ -159,15 +168,15 @@ class EarlyGradients:
         """Clears the old gradients now, if the first owner's script has cleared its own."""
         if self.expected is None:
             self.expected = between
-            for p in self._find_weights() if between is Between.CLEARS else ():
-                self._has_cleared_some |= p.grad is not None
+            for p, _ in _with_gradients(self._find_weights() if between is Between.CLEARS else []):
+                self._has_cleared_some = True
                 p.grad = None
 
     def before_return(self) -> None:
         """Hides the gradients that the script would clear, and begins to watch the others."""
         self._weights = self._find_weights()
         if self.expected is Between.CLEARS:
-            self._hidden = [(p, p.grad) for p in self._weights if p.grad is not None]
+            self._hidden = _with_gradients(self._weights)
             for p, _ in self._hidden:
                 p.grad = None
         self._stamps = stamps_of(self._weights)
@@ -178,7 +187,7 @@ class EarlyGradients:
         use, self._use = self._use, None
         if not (use and use.line) and stamps_of(self._weights) == self._stamps:
             between = Between.NOTHING
-        elif all(p.grad is None for p in self._weights):
+        elif all(grad is None for grad in gradients_of(self._weights)):
             between = Between.CLEARS
         else:
             between = Between.CHANGES
@@ -197,7 +206,12 @@ class EarlyGradients:
         return self.expected is Between.NOTHING and had_some and between is not Between.NOTHING
 
 
+def _with_gradients(weights: list[Tensor]) -> list[tuple[Tensor, Tensor]]:
+    pairs = zip(weights, gradients_of(weights), strict=True)
+    return [(p, grad) for p, grad in pairs if grad is not None]
+
+
 def stamps_of(weights: Iterable[Tensor]) -> list[tuple[int, int]]:
     """Returns numbers that change with the gradient of each weight."""
-    grads = (p.grad for p in weights)
+    grads = gradients_of(weights)
     return [(0, 0) if x is None else (id(x), compat.write_count(x)) for x in grads]

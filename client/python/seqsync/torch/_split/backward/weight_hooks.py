@@ -13,6 +13,7 @@ gradient in its turn, and only the owner keeps what it does to the script's vari
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -22,10 +23,11 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync import _packages
 from seqsync.torch._internals import compat, tree
-from seqsync.torch._models.call.hooks import is_of_script
+from seqsync.torch._models.call.hooks import any_of_script, is_of_script
 from seqsync.torch._split.backward import parking
 from seqsync.torch._split.backward.parking import ParkedGradients
 
+_OF_SEQSYNC = ("seqsync.",)
 _with_kept_gradient = WeakIdKeyDictionary()  # the weights whose hooks have left them one; a set
 
 
@@ -38,13 +40,15 @@ class HookedWeight(NamedTuple):
 
 def find(weights: Iterable[Tensor], with_nodes: bool) -> list[HookedWeight]:
     """Returns the `weights` that have a hook of the script, or with `with_nodes` their nodes."""
-    found = []
-    for p in weights:
-        if isinstance(p, nn.Parameter) and p.requires_grad:
-            tables = compat.gradient_hook_tables(p, with_nodes)
-            if any(_is_of_script(hook) for table in tables for hook in table.values()):
-                found.append(HookedWeight(p, tables))
-    return found
+    trainable = [p for p in weights if isinstance(p, nn.Parameter) and p.requires_grad]
+    tables = [compat.gradient_hook_tables(p, with_nodes) for p in trainable]
+    if not _has_hook_of_script(itertools.chain.from_iterable(tables)):
+        return []
+    return [x for x in map(HookedWeight, trainable, tables) if _has_hook_of_script(x.tables)]
+
+
+def _has_hook_of_script(tables: Iterable[dict[int, Any]]) -> bool:
+    return any_of_script([hook for table in tables for hook in table.values()], _OF_SEQSYNC)
 
 
 def on_gradients(module: nn.Module) -> list[object]:
@@ -64,7 +68,7 @@ def obstacle_in_zero(module: nn.Module) -> str | None:
 
 
 def _is_of_script(hook: object) -> bool:
-    return is_of_script(hook, ("seqsync.",))
+    return is_of_script(hook, _OF_SEQSYNC)
 
 
 def _do_nothing(*_: object) -> None:

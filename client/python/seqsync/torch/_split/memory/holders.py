@@ -15,7 +15,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.reporting.activations import storage_of
 from seqsync.torch._split.model import watched
-from seqsync.torch._split.model.weights import grad_of, local_tensor
+from seqsync.torch._split.model.weights import local_tensor
+from seqsync.torch._split.state.weight_access import gradients_of
 
 # Both are used as sets.
 _modules = WeakIdKeyDictionary()
@@ -60,4 +61,4 @@ def _holders() -> Iterator[tuple[str, Iterable[object]]]:
         stepped = [p for group in optimizer.param_groups for p in group["params"]]
         yield "optimizer state", (*stepped, *compat.tree_leaves(list(optimizer.state.values())))
         leaves += stepped
-    yield "gradients", [grad_of(p) for p in leaves if p.is_leaf]
+    yield "gradients", gradients_of(p for p in leaves if p.is_leaf)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import itertools
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from seqsync._messages import format_size
 from seqsync.torch._core.averaging import owners
@@ -15,7 +15,7 @@ from seqsync.torch._internals import compat, fsdp1, tree
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.local_gradients import LocalGradients
 from seqsync.torch._split.model.wrapped import WrappedModel
-from seqsync.torch._split.state.weight_access import OwnWrites
+from seqsync.torch._split.state.weight_access import OwnWrites, gradients_of
 
 
 class KeptGradients(NamedTuple):
@@ -39,7 +39,7 @@ class TrainedWeights:
 
     def add(self, leaf: Tensor) -> None:
         """Notes a tensor that a turn trains, and that may lie outside the model."""
-        if not fsdp1.is_managed(leaf):
+        if id(leaf) not in self._other_weights and not fsdp1.is_managed(leaf):
             self._other_weights[id(leaf)] = leaf
 
     def leaves(self) -> list[Tensor]:
@@ -60,9 +60,12 @@ class TrainedWeights:
 
     def missing_gradients(self, device: torch.device) -> int:
         """Returns the bytes of the gradients that the next backward pass may create on `device`."""
-        leaves = (p for p in self.leaves() if p.requires_grad and p.device == device)
-        leaves = (p for p in leaves if not owners.is_partitioned(p))  # ZeRO-3 keeps its buffers
-        return sum(local_tensor(p).nbytes for p in leaves if grad_of(p) is None)
+        leaves = [p for p in self.leaves() if p.requires_grad and p.device == device]
+        missing = [p for p, grad in zip(leaves, gradients_of(leaves), strict=True) if grad is None]
+        missing = [p for p in missing if not owners.is_partitioned(p)]  # ZeRO-3 keeps its buffers
+        return sum(
+            [p.nbytes if type(p) is nn.Parameter else local_tensor(p).nbytes for p in missing]
+        )
 
     def find_hooks(self) -> None:
         """Notes the weights that have hooks of the script. ZeRO takes their gradients away."""
@@ -103,12 +106,6 @@ class TrainedWeights:
         is_averaged = self._model.communicates or self._model.reducer.will_average()
         may_be_used = self.local_gradients.must_be_own or self._model.reducer.is_in_join
         return may_be_used and not is_averaged
-
-
-def grad_of(weight: Tensor) -> object:
-    """`weight.grad` would count as a use by the script (state/weight_access.py)."""
-    grad: Any = Tensor.grad
-    return grad.__get__(weight)
 
 
 @torch.no_grad()

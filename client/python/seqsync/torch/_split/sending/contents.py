@@ -17,7 +17,7 @@ import operator
 import random
 import types
 from collections import OrderedDict, deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -66,6 +66,7 @@ class NamesAmong(Names):
 
 
 _TABLES = dict, Names
+_BLOCK = 128  # dicts
 _DROPPED_MAX = 16  # if more items leave a window, its edit replaces all
 
 
@@ -128,6 +129,31 @@ def holds(x: Any, contents: Any) -> bool:
             return False
         return all(map(operator.is_, now, contents))
     except RuntimeError:  # another thread has just changed it
+        return False
+
+
+def changed(containers: list[Any], contents: list[Any]) -> Iterator[int]:
+    """Yields the positions of the `containers` that no longer hold their `contents`.
+
+    A model has thousands of small dicts, and each pass asks twice. So they are compared in blocks.
+    """
+    dicts = [i for i, x in enumerate(containers) if type(x) is dict]
+    suspects = [i for i, x in enumerate(containers) if type(x) is not dict]
+    for start in range(0, len(dicts), _BLOCK):
+        block = dicts[start : start + _BLOCK]
+        if not _all_hold([containers[i] for i in block], [contents[i] for i in block]):
+            suspects += block
+    return (i for i in sorted(suspects) if not holds(containers[i], contents[i]))
+
+
+def _all_hold(tables: list[dict[Any, Any]], contents: list[dict[Any, Any]]) -> bool:
+    if list(map(len, tables)) != list(map(len, contents)):
+        return False
+    keys = map(itertools.chain.from_iterable, (tables, contents))
+    values = (itertools.chain.from_iterable(map(dict.values, x)) for x in (tables, contents))
+    try:
+        return all(map(operator.is_, *values)) and all(map(operator.is_, *keys))
+    except RuntimeError:  # another thread has just changed one
         return False
 
 

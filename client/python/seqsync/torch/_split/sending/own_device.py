@@ -29,7 +29,7 @@ def hidden_in(values: dict[Any, Any], device: torch.device) -> dict[Any, Any]:
         return values
     hidden = {}
     for name, x in values.items():
-        if type(x) is str and x == str(device):
+        if type(x) is str and x.startswith(device.type) and x == str(device):
             hidden[name] = OwnDevice.NAME
         elif type(x) is int and x == device.index and str(name).strip("_") in _NAMES_OF_INDEX:
             hidden[name] = OwnDevice.INDEX

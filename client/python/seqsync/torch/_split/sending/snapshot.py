@@ -50,7 +50,11 @@ class StateSnapshot:
         self.opaque: dict[str, Any] = {}  # tensors, arrays and random generators
         self.saved: View = {}
         for path, x in objects.items():
-            self.add(path, x, contents.read(x))
+            if type(x) is dict:  # as most are, of thousands
+                self.containers[path] = x
+                self.saved[path] = x.copy()
+            else:
+                self.add(path, x, contents.read(x))
 
     def add(self, path: str, x: object, saved: Any) -> None:
         """Adds the object `x`, whose contents the caller has `saved` earlier."""
@@ -74,9 +78,10 @@ class StateSnapshot:
         """Returns the present contents of the changed containers, and of all opaque objects."""
         opaque = self.opaque if with_opaque else {}
         view = {path: contents.read(x) for path, x in opaque.items()}
-        for path, x in self.containers.items():
-            if not contents.holds(x, self.saved[path]):
-                view[path] = contents.read(x)
+        paths = list(self.containers)
+        containers = list(self.containers.values())
+        for i in contents.changed(containers, [self.saved[path] for path in paths]):
+            view[paths[i]] = contents.read(containers[i])
         return view
 
     def edits(self, start: View, end: View) -> Edits:

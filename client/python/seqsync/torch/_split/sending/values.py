@@ -16,11 +16,20 @@ from seqsync.torch._split.sending.packing import SentLate, can_send, is_dense
 
 CONTAINERS = list, tuple, dict, set, frozenset, deque
 _COPIED = frozenset({list, dict, set, deque, OrderedDict, defaultdict, Counter})
+_FLAT_MAX = 16  # entries
 _OTHER_SCALARS = numbers.Number, str, bytes, np.generic, enum.Enum, torch.dtype
 
 
 def is_scalar(value: object) -> bool:
     return type(value) in SCALARS or issubclass(type(value), _OTHER_SCALARS)
+
+
+def is_flat(value: Any) -> bool:
+    """Returns whether `value` is a short list or dict of plain scalars, as PEFT's options are."""
+    if type(value) not in (list, dict) or len(value) > _FLAT_MAX:
+        return False
+    entries = [*value, *value.values()] if type(value) is dict else value
+    return SCALARS.issuperset(map(type, entries))
 
 
 def is_data(value: Any, outer: tuple[int, ...] = ()) -> bool:

@@ -35,7 +35,7 @@ import sys
 import threading
 import types
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Set
 from typing import Any
 
 import numpy as np
@@ -44,11 +44,11 @@ from torch import Tensor, nn
 
 from seqsync import _packages
 from seqsync.torch._core.containers import SCALARS, has_dict
-from seqsync.torch._internals import compat, fsdp1
+from seqsync.torch._internals import compat, fsdp1, tree
 from seqsync.torch._split.sending import contents, objects
 from seqsync.torch._split.sending.contents import Names
 from seqsync.torch._split.sending.packing import SentLate
-from seqsync.torch._split.sending.values import CONTAINERS, is_data, is_mutable, is_scalar
+from seqsync.torch._split.sending.values import CONTAINERS, is_data, is_flat, is_mutable, is_scalar
 from seqsync.torch._split.state import script_code
 from seqsync.torch._split.state.large import sizes
 from seqsync.torch._split.state.thread_uses import ThreadUses, id_of_table
@@ -119,6 +119,8 @@ class Reach:
         self._unentered_weights: dict[str, Tensor] = {}  # by the path of their attributes
         self._seen: set[int] = set()
         self._seen_modules: set[int] = set()  # the ids of their attributes
+        self._module_classes: set[type] = set()
+        self._followed: set[tuple[type, bool, int]] = set()  # see `_add_class`
         self._packages: set[str] = set()  # that define its modules
         self._tables: dict[int, tuple[str, Names, set[str]]] = {}  # by the id of their owner
         self._names: set[str] = set()  # that the code found so far reads as attributes
@@ -258,6 +260,11 @@ class Reach:
         """Returns whether the script's code that was found names one of these `attributes`."""
         return not self._names.isdisjoint(attributes)
 
+    def may_call(self, functions: Set[str]) -> bool:
+        """Returns whether a call of the script's code, or any module's `forward`, names one."""
+        forwards = (script_code.names_in_forward(kind) for kind in self._module_classes)
+        return not all(map(functions.isdisjoint, (self._names_in_calls, *forwards)))
+
     def wait_for_threads(self) -> None:
         """Waits for the work that the model has given to its thread pools."""
         values = [x for machine in self._machines for x in list(vars(machine).values())]
@@ -276,20 +283,18 @@ class Reach:
         """Adds the sharded weights of FSDP2, which a module does not show while it is gathered."""
         for position, entry in enumerate(compat.fsdp_parameters(module)):
             self._add_weight(f"number {position} of FSDP2", entry.sharded)
-            self._seen.update(entry.ids, [id(entry.sharded)])
+            self._seen.update(entry.ids)
 
     def _add_weights(self, prefix: str, module: nn.Module) -> None:
-        named = compat.parameters_of(module).items()
-        weights: dict[str, Tensor]
-        weights = {name: p for name, p in named if p is not None and not fsdp1.is_managed(p)}
-        if fsdp1.is_unit(module):
-            weights |= {f"shard {i}": p for i, p in enumerate(fsdp1.shards_of(module))}
-        for name, p in weights.items():
-            if id(p) not in self._seen:
-                self._seen.add(id(p))
+        for name, p in compat.parameters_of(module).items():
+            if p is not None and id(p) not in self._seen and not fsdp1.is_managed(p):
                 self._add_weight(f"{prefix}.{name}".lstrip("."), p)
+        for i, shard in enumerate(fsdp1.shards_of(module) if fsdp1.is_unit(module) else ()):
+            if id(shard) not in self._seen:
+                self._add_weight(f"{prefix}.shard {i}".lstrip("."), shard)
 
     def _add_weight(self, path: str, p: Tensor) -> None:
+        self._seen.add(id(p))
         if not hasattr(p, "ds_id"):  # of ZeRO-3
             self.weights[path] = p
         self._unentered_weights[f"{path}{_OF_WEIGHT}"] = p
@@ -314,13 +319,13 @@ class Reach:
 
     def _add_modules(self, prefix: str, root: nn.Module) -> None:
         # A module and its twin are one (calls/twins.py).
-        named = root.named_modules(prefix=prefix)
-        found = [each for each in named if id(vars(each[1])) not in self._seen_modules]
-        self._seen_modules.update(id(vars(module)) for _, module in found)
-        self._seen.update(id(module) for _, module in found)
-        for path, module in found:
-            self.modules.append(module)
-            self._objects_left += _OBJECTS_PER_MODULE
+        named = tree.named_modules(root, prefix)
+        found = {path: x for path, x in named if id(vars(x)) not in self._seen_modules}
+        self._seen_modules.update(map(id, map(vars, found.values())))
+        self._seen.update(map(id, found.values()))
+        self.modules += found.values()
+        self._objects_left += _OBJECTS_PER_MODULE * len(found)
+        for path, module in found.items():
             self._add_weights(path, module)
             attributes = vars(module)
             table = _attributes_of(module)
@@ -341,9 +346,10 @@ class Reach:
                     self._push(f"{path}.{name}", enumerate(list(hooks.values())), 0)
                 elif hooks is not None and name.endswith("hooks"):
                     self.without_hooks[f"{path}.{name}"] = hooks
-            if id(type(module)) not in self._seen:
+            if type(module) not in self._module_classes:
+                self._module_classes.add(type(module))
                 self._packages.add(_packages.package_of(type(module).__module__))
-                self._add_class(type(module))
+            self._add_class(type(module))
 
     def _add_table(self, path: str, table: Any, values: dict[Any, Any], depth: int) -> None:
         """Adds the `values` of a dict, or the attributes of an object.
@@ -358,6 +364,11 @@ class Reach:
                 self._pending.append((f"{path}[{position}]", x, depth + 1))
             elif type(x) in SCALARS:
                 scalars[key] = x
+            elif is_flat(x) and not (self._as_large or self._of_threads.may_use_containers):
+                self.data[path, key] = x  # What the branches below would do, in far less time
+                if id(x) not in self._seen:
+                    self._seen.add(id(x))
+                    self.objects[f"{path}.{key}"] = x
             elif self._add_if_large(f"{path}.{key}", x, (path, key)):
                 continue
             elif _can_be_sent(x) and not is_parent(f"{path}.{key}", self._as_large):
@@ -420,6 +431,7 @@ class Reach:
             if self._is_of_script(x.__name__):
                 self._restricted(x.__name__, x)
         elif kind is types.BuiltinMethodType:  # such as `taken.append`
+            self._names_in_calls.add(x.__name__)  # The code may know it by another name.
             self._pending.append((path, x.__self__, depth))
         elif kind is threading.local or (objects.is_plain(kind) and has_dict(x)):
             self._add_object(path, x, depth)
@@ -450,6 +462,9 @@ class Reach:
 
     def _add_class(self, kind: type, only_named: bool = False) -> None:
         """Follows the methods of a class of the script. Any of a module's may run in a call."""
+        if (kind, only_named, len(self._packages)) in self._followed:  # A package adds classes.
+            return
+        self._followed.add((kind, only_named, len(self._packages)))
         for base in kind.__mro__:
             if id(base) in self._seen or not self._is_of_script(base.__module__):
                 continue

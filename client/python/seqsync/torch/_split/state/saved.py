@@ -28,14 +28,14 @@ from torch.utils.weak import WeakIdKeyDictionary
 from seqsync._messages import format_size
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core.structure import tensors_of
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.tensor import Sharded
 from seqsync.torch._split.sending import contents, own_device, snapshot
 from seqsync.torch._split.sending.contents import Edit, Key
 from seqsync.torch._split.sending.packing import SentLate, pack
 from seqsync.torch._split.sending.snapshot import Edits, StateSnapshot, Swap, View
-from seqsync.torch._split.sending.values import stable_copy
+from seqsync.torch._split.sending.values import is_flat, stable_copy
 from seqsync.torch._split.state import other_threads, weight_access
 from seqsync.torch._split.state.large.lending import LargeCache, LargeState
 from seqsync.torch._split.state.reach import (
@@ -90,7 +90,7 @@ class SavedState:
         self._differing: set[Any] = set()  # the places at which the ranks have other values
         weights = _addresses_of_weights(reach)
         for path, x in reach.objects.items():
-            is_container = not contents.is_opaque(x)
+            is_container = type(x) is dict or not contents.is_opaque(x)
             if is_container or _is_copied(x, weights, path in (changing or ())):
                 self.objects[path] = x
             elif isinstance(x, Tensor) and _is_copied(x, weights, True):
@@ -164,20 +164,23 @@ class SavedState:
     def to_lend(self, group: Group, device: torch.device) -> Lent:
         """Returns this rank's values at the places where the ranks differ. Collective."""
         reach = self._reach
-        with_graph = [place for place, x in reach.data.items() if _has_graph(x)]
+        flat = {place: repr(x) for place, x in reach.data.items() if is_flat(x)}
+        with_graph = [k for k, x in reach.data.items() if k not in flat and _has_graph(x)]
         generators = {
             path: self._snapshot.saved[path]
             for path, x in self._snapshot.opaque.items()
             if isinstance(x, contents.GENERATORS)
         }
         scalars = {
-            path: own_device.hidden_in(values, device) for path, values in reach.scalars.items()
+            path: values and own_device.hidden_in(values, device)
+            for path, values in reach.scalars.items()
         }
         digests: dict[Any, object] = {path: repr(values) for path, values in scalars.items()}
         copies: dict[int, Any] = {}
         data = {place: stable_copy(x, copies) for place, x in reach.data.items()}
-        always_sent = set(with_graph)
-        digests.update(self._descriptions({k: x for k, x in data.items() if k not in always_sent}))
+        undescribed = data.keys() - flat.keys() - set(with_graph)  # The latter are always sent.
+        digests.update(flat)
+        digests.update(self._descriptions({k: x for k, x in data.items() if k in undescribed}))
         digests.update(self.large.digests(group.rank))
         digests.update({path: _digest(state) for path, state in generators.items()})
         places = snapshot.differing(group, digests).union(with_graph)
@@ -303,8 +306,7 @@ class SavedState:
         On exit, the result has the state at the end of the pass, and what the pass has changed.
         Without `with_opaque`, the pass works on the script's own tensors and generators.
         """
-        writes = {path: compat.write_count(x) for path, x in self._constants.items()}
-        writes |= {path: compat.write_count(p) for path, p in self._weights.items()}
+        writes = compat.write_counts(self._constants | self._weights)
         self._save_hook_tables()
         view, large_view = self._divided(view)
         end: View = {}
@@ -475,6 +477,9 @@ class SavedState:
         on_host = self._on_host
         if not self._may_decode:
             self._on_host = {}
+        is_unwritten = compat.write_counts(self._constants | self._weights) == writes
+        if is_unwritten and not (on_host or data_writes.has_uses):
+            return
         for tensors in (self._constants, self._weights):
             for path, x in list(tensors.items()):
                 is_written = compat.write_count(x) != writes[path] or data_writes.has_written(x)
@@ -526,7 +531,7 @@ def _may_be_statistic(x: Tensor) -> bool:
 
 
 def _addresses_of_weights(reach: Reach) -> set[int]:
-    weights = (p for module in reach.modules for p in compat.parameters_of(module).values())
+    weights = tree.tensors_in(tree.parameter_tables(reach.modules))
     return {p.data_ptr() for p in weights if type(p) is nn.Parameter}
 
 

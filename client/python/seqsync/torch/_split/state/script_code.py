@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dis
 import functools
+import inspect
 import sys
 import types
 from collections.abc import Collection
@@ -80,6 +81,13 @@ def names_in(code: types.CodeType) -> CodeNames:
             for names, inner_names in zip(found, names_in(inner), strict=True):
                 names.update(inner_names)
     return CodeNames(*map(frozenset, found))
+
+
+def names_in_forward(kind: type) -> frozenset[str]:
+    """Returns the attributes that `forward` of a module's class names, inside its decorators."""
+    forward = inspect.unwrap(getattr(kind, "forward", None))  # type: ignore[arg-type]
+    is_function = isinstance(forward, types.FunctionType)
+    return names_in(forward.__code__).attributes if is_function else frozenset()
 
 
 def _last_name(instruction: dis.Instruction) -> str:

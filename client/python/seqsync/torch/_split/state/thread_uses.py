@@ -43,6 +43,7 @@ class ThreadUses:
             self._follow_attributes()
         if not self.attributes:
             self.direct = set()
+        self.may_use_containers = bool(self.attributes or self.direct or self.changed)
 
     def uses_container(self, x: object, name: str) -> bool:
         """Returns whether a thread may use the container `x`, which is in the attribute `name`."""
