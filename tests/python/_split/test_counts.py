@@ -45,11 +45,12 @@ POLLING_CALLS = {
 SHORT, LONG = 40, 200  # tokens
 # For a step on 2 ranks: its walks, its calls with 2 layers, and those for each further layer.
 BOUNDS = {
-    ("DDP", SHORT): (3, 1150, 75),
-    ("DDP", LONG): (22, 12000, 870),
-    ("FSDP2", SHORT): (2, 780, 65),
-    ("FSDP2", LONG): (22, 15000, 1850),
+    ("DDP", SHORT): (3, 1150, 55),
+    ("DDP", LONG): (22, 11000, 500),
+    ("FSDP2", SHORT): (2, 780, 55),
+    ("FSDP2", LONG): (22, 12600, 1250),
 }
+CALLS_PER_MODULE = {LONG: 100, SHORT: 7}  # with two frozen weights
 COUNTS = Counter()
 
 
@@ -132,6 +133,60 @@ def test_ddp_on_cpus(launch):
         with mock.patch.object(queue, "_gloo", wraps=queue._gloo) as own_group:
             step(job, model, SHORT)
         assert not own_group.mock_calls
+
+    launch(main)
+
+
+class Wide(Model):
+    """Has `count` further layers that no call uses, with options as PEFT keeps them."""
+
+    def __init__(self, count):
+        super().__init__()
+        self.further = nn.ModuleList(nn.Linear(2, 2).requires_grad_(False) for _ in range(count))
+        for layer in self.further:
+            layer.scaling = {"default": 1.0}
+
+
+def test_calls_for_each_further_module(launch):
+    def main():
+        os.environ["SEQSYNC_SPLIT_ABOVE"] = "100"
+        threading.settrace(count_call)
+        set_variable(2)
+        job = Job("DDP")
+        few, many = (job.wrap(lambda count=count: Wide(count)) for count in (10, 110))
+        for tokens, bound in CALLS_PER_MODULE.items():
+            (_, before), (_, after) = (counts_of_step(job, x, tokens) for x in (few, many))
+            assert (after - before) / 100 <= bound, (tokens, after - before)
+
+    launch(main)
+
+
+class CountedTable(dict):
+    def values(self):
+        globals()["COUNTS"]["reads"] += 1
+        return super().values()
+
+
+def test_the_reads_of_a_table_of_weights_do_not_grow_with_the_depth(launch):
+    def reads_in_a_step(job, depth):
+        def make():
+            model = Model(depth)
+            layer = model.blocks[0][0]
+            layer._parameters = CountedTable(layer._parameters)
+            return model
+
+        model = job.wrap(make)
+        reads = []
+        for _ in range(4):
+            COUNTS.clear()
+            step(job, model, LONG)
+            reads.append(COUNTS["reads"])
+        return min(reads)
+
+    def main():
+        set_variable(2)
+        job = Job("FSDP2")
+        assert 0 < reads_in_a_step(job, 12) <= reads_in_a_step(job, 2)
 
     launch(main)
 

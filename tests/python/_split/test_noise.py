@@ -15,6 +15,7 @@ from support.split.variable import set_variable
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from seqsync.torch._core.options import DEFAULT_OPTIONS
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.interop import new_memory
 
@@ -98,7 +99,7 @@ def _zeroed_shapes():
     with (
         mock.patch.object(new_memory, "_fill_with_zeros") as fill,
         operand_log.recording(operand_log.OperandLog()),
-        new_memory.zeroed(has_tiles=False),
+        new_memory.zeroed(mock.Mock(tile_tokens=None), DEFAULT_OPTIONS),
         torch.autograd.graph.save_on_cpu(pin_memory=True),
     ):
         checkpoint(torch.sin, x, use_reentrant=True)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 from typing import NamedTuple
 
+import numpy as np
 from torch import nn
 
 
@@ -21,6 +22,14 @@ class WeightChecks(NamedTuple):
     are_forced: bool = False  # whatever the number of the step
 
 
+class Received(NamedTuple):
+    """Describes a tensor that one rank has sent to all."""
+
+    position: int  # among the tensors of the message
+    writes: int  # that PyTorch had counted when it arrived
+    on_host: np.ndarray | None  # its values, if planning will read them
+
+
 class CallOptions(NamedTuple):
     weights: WeightChecks = WeightChecks()
     is_of_variable: bool = False  # The script wraps the model itself, and does not import seqsync.
@@ -28,11 +37,11 @@ class CallOptions(NamedTuple):
     # The inputs
     # One rank has sent the arguments of this module to all, and will send its outputs' gradients.
     called: nn.Module | None = None
-    # The position and the write count of each of those tensors, by its id
-    received: Mapping[int, tuple[int, int]] = {}
+    received: Mapping[int, Received] = {}  # the tensors among those arguments, by their ids
 
     # The computation
     checks_itself: bool = True  # or else the caller compares the ranks' operands and gradients
+    may_allocate: bool = True  # The model may call `torch.empty`; see interop/new_memory.py.
     may_sum_over_ranks: bool = False  # The caller deals with the model's own collectives.
     needs_plain_masks: bool = False  # of dropout, since an unsplit pass may have to repeat this one
     keeps_cpu_stream: bool = False  # since other batches may run whole, and draw from that stream

@@ -10,14 +10,14 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
-from seqsync.torch._transport.memory import Download, checksum_on_device
+from seqsync.torch._transport.memory import Download, checksum_on_device, upload
 
 T = TypeVar("T")
 
@@ -35,6 +35,11 @@ class _Kind:
     )
 
 
+class _Copy(NamedTuple):
+    values: Tensor  # on the host, laid out as in the storage on the GPU
+    writes: int  # that PyTorch had counted
+
+
 class Readings:
     """What one model call knows of tensors on a GPU, such as the mask that all its layers get.
 
@@ -48,6 +53,9 @@ class Readings:
     def __init__(self) -> None:
         self._kinds: dict[Hashable, _Kind | None] = {}
         self._faults: dict[str, Tensor] = {}  # a flag on the GPU for each message
+        self._early_faults: list[tuple[Download, str]] = []  # likewise, on their way to the host
+        self._copies: weakref.WeakKeyDictionary[torch.UntypedStorage, _Copy]
+        self._copies = weakref.WeakKeyDictionary()
         # The forward pass itself may run within a backward pass, by a checkpoint around the model.
         self._has_ended_forward = False
 
@@ -102,6 +110,34 @@ class Readings:
         )
         return expected
 
+    def note_copy(self, x: Tensor, values: Tensor) -> None:
+        """Notes that the host has the `values` of `x`. That also serves the views of `x`."""
+        if x.is_cuda and x.is_contiguous() and x.nbytes == x.untyped_storage().nbytes():
+            self._copies[x.untyped_storage()] = _Copy(values.contiguous(), compat.write_count(x))
+
+    def forget_copy(self, x: Tensor) -> None:
+        """Precedes a write that PyTorch may not count."""
+        if self._copies and type(x) is Tensor and x.layout == torch.strided and not x.is_nested:
+            self._copies.pop(x.untyped_storage(), None)
+
+    @compat.unrecorded
+    def for_host(self, x: Tensor) -> Tensor:
+        """Returns the host's copy of the plain `x` if it has one, and else `x`. It never waits."""
+        copy = self._copies.get(x.untyped_storage()) if type(x) is Tensor and x.is_cuda else None
+        if copy is None or (copy.values.dtype, copy.writes) != (x.dtype, compat.write_count(x)):
+            return x
+        geometry = x.shape, x.stride(), x.storage_offset()
+        self.refuse_early_if(
+            (upload(copy.values, x.device).as_strided(*geometry) != x).any(),
+            "an extension has changed the mask, the positions or the labels during the model's "
+            "call, and seqsync has planned with the earlier values; change a clone",
+        )
+        return copy.values.as_strided(*geometry)
+
+    def refuse_early_if(self, flag: Tensor, message: str) -> None:
+        """Works as `refuse_if`, but `verify` waits only until the GPU has computed `flag`."""
+        self._early_faults.append((Download(flag), message))
+
     @compat.unrecorded
     def refuse_if(self, flag: Tensor, message: str) -> None:
         """Has `verify` raise `message` if `flag` is true."""
@@ -111,6 +147,10 @@ class Readings:
     def verify(self) -> None:
         """Ends a pass. Raises if an assumption since the last `verify` was wrong."""
         self._has_ended_forward = True
+        early, self._early_faults = self._early_faults, []
+        for download, message in early:
+            if download.wait():
+                raise UnsupportedError(message)
         faults = self._faults
         self._faults = {}
         for message, flag in faults.items():

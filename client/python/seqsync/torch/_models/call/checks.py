@@ -47,8 +47,8 @@ class CallChecks:
     def recording(self) -> Iterator[None]:
         """Surrounds the model's code."""
         collectives.refuse_sums()
-        has_tiles = bool(self._call.runtime.tile_tokens)
-        with operand_log.recording(self._log), new_memory.zeroed(has_tiles):
+        zeroed = new_memory.zeroed(self._call.runtime, self._call.options)
+        with operand_log.recording(self._log), zeroed:
             yield
 
     def end_forward(self, module: nn.Module, inputs: list[Tensor], result: object) -> None:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import tree
-from seqsync.torch._sharded.tensor import full_tensor
+from seqsync.torch._models.transformers.host_reads import for_host
 
 # Only a second call would show whether the plain run has a cache, so its source must tell.
 _BUILDS_CACHE = re.compile(r"[Cc]ache\w*\(")
@@ -34,7 +34,7 @@ def check(model: nn.Module, decoder: nn.Module, positions: Tensor | None) -> Non
     """
     if positions is None or not _has_cache_in_plain_run(model, decoder):
         return
-    rows = full_tensor(positions)
+    rows = for_host(positions)
     if rows.ndim == 3:
         rows = rows[0]  # the first axis has the positions in the text
     if (rows.diff() != 1).any():

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -32,6 +32,7 @@ def replace(
     python_modules: Iterable[ModuleType | None],
     attend: Function,
     build_mask: Function,
+    kind_of: Callable[[Function], str | None] = attention_functions.kind_of,
 ) -> None:
     """Replaces the known functions until `stack` closes.
 
@@ -39,7 +40,7 @@ def replace(
     """
     kinds = {"eager": "eager"}
     for name, function in list(ALL_ATTENTION_FUNCTIONS.items()):
-        if kind := attention_functions.kind_of(function):
+        if kind := kind_of(function):
             kinds[name] = kind
             new = functools.partial(_attend_or_trace, attend, kind, name, function)
             stack.enter_context(_patches.registry_entry(ALL_ATTENTION_FUNCTIONS, name, new))

@@ -23,6 +23,7 @@ from typing import NamedTuple
 from seqsync.errors import warn
 from seqsync.torch._models.transformers.released_sources import DIGESTS
 
+POSITIONS = "position_ids", "cache_position"
 _LABELS = {digest: label for label, digests in DIGESTS.items() for digest in digests.split()}
 
 
@@ -33,6 +34,7 @@ class Definition(NamedTuple):
     digest: str  # equal for copies that differ only in comments, annotations and decorators
     references: frozenset[tuple[str, ...]]  # such as ("nn", "functional", "softmax")
     strings: frozenset[str]  # its string literals
+    counts_positions_up: bool  # It assigns `POSITIONS`, and only consecutive numbers.
 
 
 def home(function: object) -> str:
@@ -147,7 +149,34 @@ def describe(name: str, function: ast.FunctionDef) -> Definition:
             elif isinstance(node, ast.Constant) and isinstance(node.value, str):
                 strings.add(node.value)
     digest = digest_of([function.name, function.args, body])
-    return Definition(name, digest, frozenset(references), frozenset(strings))
+    return Definition(
+        name, digest, frozenset(references), frozenset(strings), _counts_positions_up(function)
+    )
+
+
+def _counts_positions_up(function: ast.FunctionDef) -> bool:
+    """Returns whether each statement that may change the positions gives them a range."""
+    nodes = list(ast.walk(function))
+    stores = [x for x in nodes if isinstance(getattr(x, "ctx", None), ast.Store)]
+    changes = [x for x in stores if _is_positions(x.value if isinstance(x, ast.Subscript) else x)]
+    assigned = (x for x in nodes if isinstance(x, ast.Assign) and _is_positions(x.targets[0]))
+    return 0 < len(changes) == sum(_is_range(x.value) for x in assigned)
+
+
+def _is_positions(node: ast.AST) -> bool:
+    return isinstance(node, ast.Name) and node.id in POSITIONS
+
+
+def _is_range(node: ast.expr) -> bool:
+    """Returns True for expressions like `(torch.arange(tokens) + seen).unsqueeze(0)`."""
+    match node:
+        case ast.BinOp(left, ast.Add(), ast.Name() | ast.Constant()):
+            return _is_range(left)
+        case ast.Call(ast.Attribute(value, "unsqueeze" | "expand")):
+            return _is_range(value)
+        case ast.Call(ast.Attribute(_, "arange"), arguments, keywords):
+            return len(arguments) <= 2 and all(x.arg != "step" for x in keywords)
+    return _is_positions(node)
 
 
 def digest_of(tree: object) -> str:

@@ -178,7 +178,7 @@ class _Resumed:
                     stack.enter_context(call.surrounding_hooks())
                     stack.enter_context(watching_plain_tensors())
                     if operand_log.active.log:
-                        stack.enter_context(new_memory.zeroed(bool(call.runtime.tile_tokens)))
+                        stack.enter_context(new_memory.zeroed(call.runtime, call.options))
             stack.enter_context(trusted())
             stack.enter_context(entered(call, self._scope))
             inputs = self._restore(args)

@@ -6,7 +6,8 @@ operand_check.py cannot know which elements an operator reads, and would take su
 value that differs between the ranks.
 
 This needs a function mode. A patch of `torch.empty` would miss its aliases, and would stay in the
-tables that Dynamo and `torch.device` build at their first use.
+tables that Dynamo and `torch.device` build at their first use. The mode slows every operator down,
+so a turn has it only if the model's code names such a function, or may have called one before.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from seqsync import _patches
+from seqsync.torch._core.options import CallOptions
+from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.interop import unpatched
@@ -29,16 +32,19 @@ _ALLOCATORS = {
     *(torch.empty, torch.empty_like, torch.empty_strided),
     *(Tensor.new_empty, Tensor.new_empty_strided),
 }
+NAMES = frozenset(function.__name__ for function in _ALLOCATORS)
 _may_be_patch = functools.lru_cache(4096)(unpatched.may_be_patch)
 
 
-def zeroed(has_tiles: bool) -> contextlib.AbstractContextManager[object]:
+def zeroed(runtime: Runtime, options: CallOptions) -> contextlib.AbstractContextManager[object]:
     """Returns a block in which the model's new tensors are zero.
 
     It leaves compiled models alone. Dynamo guards the active modes, so a checkpoint would recompute
     with another graph. The tensors that a graph makes are not logged anyway.
     """
-    return contextlib.nullcontext() if has_tiles or compat.uses_compile() else _ZeroedMemory()
+    if not options.may_allocate or runtime.tile_tokens or compat.uses_compile():
+        return contextlib.nullcontext()
+    return _ZeroedMemory()
 
 
 def paused() -> contextlib.AbstractContextManager[object]:
@@ -64,6 +70,7 @@ class _ZeroedMemory(TorchFunctionMode):
             return result
         if func in _ALLOCATORS and "out" not in kwargs and operand_log.is_called_by_model():
             _fill_with_zeros(result)
+            operand_log.note_new_memory()
         return result
 
 

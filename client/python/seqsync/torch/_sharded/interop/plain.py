@@ -12,6 +12,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from seqsync import _patches
@@ -35,6 +36,8 @@ Hook = Callable[[Tensor], Tensor | None]
 # Dynamo would compile these two into a use of `x.data`, which calls them again.
 @compat.never_begins_graph
 def data(x: Tensor) -> Tensor:
+    if not torch.compiler.is_dynamo_compiling() and running.call:
+        running.call.readings.forget_copy(x)
     result: Tensor = _DATA.__get__(x)
     return result
 

@@ -349,6 +349,7 @@ class Beginning:
             only_measures=plan.only_measures,
             own_writes=model.weights.own_writes if trains_copies else None,
             learning=learning,
+            may_allocate=model.has_new_memory.get((module, self._has_gradients), True),
             changing=model.changing.get(module),
             cache=model.large_caches[module, len(plan.sizes)],
             fsdp1_call=model.reducer.fsdp1_call(),

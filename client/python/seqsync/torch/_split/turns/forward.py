@@ -7,12 +7,13 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
-from seqsync.torch._core.options import WeightChecks
+from seqsync.torch._core.options import Received, WeightChecks
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.explain.record import RecordedCall
@@ -107,7 +108,7 @@ class ForwardPass:
         with request.state.installed(view) as (end, edits), operand_log.recording(self._log):
             streams.set_states(device, owner_state.streams)
             with self._in_lockstep():
-                value = self._call(inputs, arguments)
+                value = self._call(inputs, arguments, owner_state.on_host)
             random_states = streams.get_states(device)
 
         # The results are the model's value, and all that it has changed.
@@ -147,7 +148,7 @@ class ForwardPass:
             return lockstep.checking(self._request.module, self._turn.group)
         return contextlib.nullcontext()
 
-    def _call(self, inputs: Inputs, arguments: Packed) -> object:
+    def _call(self, inputs: Inputs, arguments: Packed, on_host: dict[int, np.ndarray]) -> object:
         """Runs the model. A split pass also notes the tokens and the memory of such inputs."""
         turn = self._turn
         request = self._request
@@ -172,10 +173,13 @@ class ForwardPass:
             steps=turn.group.size,
             are_forced=request.hints.may_have_own_weights,
         )
-        received = {id(x): (i, compat.write_count(x)) for i, x in enumerate(arguments.tensors)}
+        received = {
+            id(x): Received(i, compat.write_count(x), on_host.get(i))
+            for i, x in enumerate(arguments.tensors)
+        }
         with (
-            with_options(weights=weights, received=received, must_measure=is_measured),
-            new_memory.zeroed(bool(request.runtime.tile_tokens)),
+            with_options(weights=weights, received=received, must_measure=is_measured) as options,
+            new_memory.zeroed(request.runtime, options),
         ):
             value = request.method(inputs)
         call = adapter.latest
@@ -290,6 +294,9 @@ class ForwardPass:
         model.has_large_attributes |= results.has_large_attributes
         model.has_tensor_hooks |= log.has_tensor_hooks
         model.has_functions |= log.has_functions
+        if turn.is_split:
+            kind = request.module, request.has_gradients
+            model.has_new_memory[kind] = log.has_new_memory or model.has_new_memory.get(kind, False)
         turn.unchecked_operands = Operands(log, request.stream_device, model.arithmetic)
         # Nor does a whole pass log its hooks, so it may have some.
         may_have_hooks = log.has_tensor_hooks or (request.has_gradients and not turn.is_split)

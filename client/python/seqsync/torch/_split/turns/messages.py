@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -21,6 +22,7 @@ class OwnerState(NamedTuple):
     streams: list[Any]  # its random states
     values: Lent
     gaps: Gaps  # of its arguments
+    on_host: dict[int, np.ndarray]  # the values of those that planning reads, by their position
 
 
 class Derivative(NamedTuple):

@@ -12,6 +12,7 @@ import zlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.utils.spectral_norm import SpectralNorm
@@ -21,8 +22,10 @@ from seqsync import _packages
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.runtime import Runtime
+from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._sharded.interop import new_memory
 from seqsync.torch._sharded.unseen_writes import UnseenWrites
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
 from seqsync.torch._split.backward.gradients import with_flags
@@ -53,6 +56,9 @@ from seqsync.torch._transport.memory import Download
 Method = Callable[[Inputs], Any]  # calls the model as the script has
 
 _OFFLOADED_BYTES = 1 << 26  # from this size on, the copy of an argument waits in host memory
+_ON_HOST_ELEMENTS = 1 << 20  # The turn of a longer batch takes far more time than a wait.
+_MASKS = {"attention_mask", "position_ids", "cu_seq_lens_q", "cu_seq_lens_k"}
+_LABELS = {"labels", "shift_labels"}
 _OF_THREADS = {"threading", "_thread", "tensorboard", "tensorboardX"}  # locks and loggers
 _NOT_SENT = (_packages.PROCESS_OBJECTS - {"torch", "numpy"}) | _OF_THREADS
 
@@ -118,6 +124,7 @@ class CallDetails(NamedTuple):
     only_measures: bool  # The call begins again after a forward pass.
     own_writes: OwnWrites | None  # This is None without gradients, or with sharded weights.
     learning: Learning | None
+    may_allocate: bool  # unless earlier turns have shown no use of `torch.empty`
     changing: set[str] | None  # see `SavedState`
     cache: LargeCache  # likewise
     fsdp1_call: Fsdp1Call | None
@@ -131,6 +138,7 @@ class SearchHints(NamedTuple):
     may_read_alone: bool
     may_observe_logits: bool
     may_have_own_weights: bool
+    may_allocate: bool
     has_other_hooks: bool  # than some rank
 
 
@@ -239,7 +247,8 @@ class Request:
         )
         lent = self.state.to_lend(runtime.group, self.stream_device)
         self._streams = streams.get_states(self.stream_device)
-        owner_state = OwnerState(self._streams, lent, gaps.of(arguments.tensors))
+        on_host = _for_planning(inputs, arguments.tensors, reach.modules)
+        owner_state = OwnerState(self._streams, lent, gaps.of(arguments.tensors), on_host)
         state = pack(owner_state, "an attribute", to_send=True)
         self._message = ForwardMessage(arguments, state)
         self._are_copies = False
@@ -256,7 +265,7 @@ class Request:
         """Finds the state of the call, with the same large containers on all ranks. Collective."""
         group = self.runtime.group
         reach = Reach(self.module, others)
-        # A use that these two miss raises an error.
+        # A use that these searches of names miss raises an error.
         uses = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
         own_writes = self.options.own_writes
         trainable = [p for p in reach.weights.values() if p.requires_grad]
@@ -264,7 +273,8 @@ class Request:
         # Any refusal must follow this exchange: only then can all ranks begin the call again.
         digest = zlib.crc32(repr(reach.shapes).encode())
         hooks = zlib.crc32(repr(reach.hook_counts).encode())
-        own_flags = reach.may_have_obstacle, *uses, has_written
+        may_allocate = self.options.may_allocate or reach.may_call(new_memory.NAMES)
+        own_flags = reach.may_have_obstacle, *uses, has_written, may_allocate
         by_rank = group.numbers(digest, hooks, *own_flags)
         shapes, all_hooks, *flags = zip(*by_rank, strict=True)
         hints = SearchHints._make([*map(any, flags), len(set(all_hooks)) > 1])
@@ -302,7 +312,7 @@ class Request:
     def has_float16(self) -> bool:
         if self.options.fsdp1_call and self.options.fsdp1_call.has_float16:
             return True
-        dtypes = (p.dtype for p in self.weights.all)
+        dtypes = {p.dtype for p in self.weights.all}
         return self.surroundings.has_float16 or torch.float16 in dtypes
 
     def advanced(self, states: list[Any]) -> list[Any]:
@@ -371,6 +381,26 @@ class Request:
         self.argument_tensors = []
         objects = self.argument_objects.items() if self.may_fill_arguments else ()
         self.argument_objects = {path: x for path, x in objects if not isinstance(x, Tensor)}
+
+
+def _for_planning(
+    inputs: Inputs, tensors: list[Tensor], modules: Iterable[nn.Module]
+) -> dict[int, np.ndarray]:
+    """Returns host copies of the `tensors` from which a model of transformers plans its attention.
+
+    A later turn would otherwise wait for its GPU, which still runs the previous backward pass.
+    """
+    by_path = tensors_of(inputs).items()
+    names = {id(x): path.rpartition(".")[2] for path, x in by_path if x.is_cuda}
+    has_masks = not _MASKS.isdisjoint(names.values())
+    if not (has_masks and any(hasattr(x, "base_model_prefix") for x in set(map(type, modules)))):
+        return {}
+    wanted = {key for key, name in names.items() if name in _MASKS | _LABELS}
+    return {
+        i: x.cpu().numpy()
+        for i, x in enumerate(tensors)
+        if id(x) in wanted and not x.is_floating_point() and x.numel() <= _ON_HOST_ELEMENTS
+    }
 
 
 def _class_named(name: str) -> object:

@@ -223,6 +223,7 @@ class Turn:
             is_of_variable=True,
             called=request.module,
             checks_itself=False,
+            may_allocate=request.hints.may_allocate,
             may_sum_over_ranks=True,
             needs_plain_masks=request.needs_plain_masks,
             keeps_cpu_stream=True,
