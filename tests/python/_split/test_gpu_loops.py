@@ -228,7 +228,7 @@ def peaks_over_turns(folder):
 
 @pytest.mark.prerelease
 def test_whole_batches_do_not_raise_the_peak(gpus, tmp_path):
-    env = WITHOUT_VALUES | mock_gpu.settings(memory_mib=16000)  # for which the first batch is long
+    env = WITHOUT_VALUES | mock_gpu.settings(memory_mib=8000)  # A turn needs over 1/16 of it.
     for by_case in gpus(peaks_over_turns, tmp_path, env=env):
         print(by_case)
         assert all(ratio <= 1.02 and whole >= 2 for ratio, whole in by_case)

@@ -161,13 +161,11 @@ def test_whether_a_batch_fits(batch, fit):
         ({"free": 499}, 0),
         ({"allocated": 819}, 100),
         ({"allocated": 821}, 0),
-        ({"longest": 101}, 0),
         ({"calls": 2}, 50),
-        ({"calls": 3}, 0),
     ],
 )
 def test_how_much_a_small_call_may_need(facts, allowed):
-    use = GpuUse(size=1600, free=1200, allocated=200, for_step=300, longest=50)
+    use = GpuUse(size=1600, free=1200, allocated=200, for_step=300)
     assert use._replace(**facts).for_small_call == allowed
 
 

@@ -1,4 +1,4 @@
-"""Under a number, batches that need little of the GPU run whole until a long one has come."""
+"""Under a number, batches that need little of the GPU run whole, also before any long one."""
 
 import mock_gpu
 import pytest
@@ -16,7 +16,7 @@ from seqsync.torch._split.calls import fitting_facts
 pytestmark = [pytest.mark.slow, needs("torch", "2.9", "the count of activations")]
 
 WIDTH = 1024
-GPU_MIB = 16000  # A sixteenth holds the activations of about 10,000 tokens.
+GPU_MIB = 16000  # A sixteenth holds the activations of about 8,000 tokens.
 GPU = mock_gpu.settings(without_values=True, memory_mib=GPU_MIB)
 WHOLE, SPLIT = 1, 2
 
@@ -58,11 +58,11 @@ def _before_and_after_a_long_batch(folder):
     run = Run(folder)
     assert run.train(2000, 2000, 3000, 7000, 7000) == [SPLIT, WHOLE, WHOLE, SPLIT, WHOLE]
     assert run.validates_whole(7000)
-    assert run.train(12000, 7000, 6000) == [SPLIT, SPLIT, WHOLE]
+    assert run.train(12000, 12000, 7000) == [SPLIT, SPLIT, WHOLE]
     return run.log
 
 
-def test_small_batches_run_whole_until_a_long_one_has_come(gpus, tmp_path):
+def test_small_batches_run_whole_and_one_line_says_so(gpus, tmp_path):
     log, _ = gpus(_before_and_after_a_long_batch, tmp_path, env=GPU)
     assert sum("1/16 of the GPU" in line for line in log) == 1
 

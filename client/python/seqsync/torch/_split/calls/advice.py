@@ -23,7 +23,7 @@ def _report_small_calls() -> None:
     for model in watched.models():
         if Reason.SMALL in model.short_calls.reasons:
             model.run.report(
-                "runs batches whole that need at most 1/16 of the GPU, until a longer one comes; "
+                "runs batches whole that need at most 1/16 of the GPU; "
                 "SEQSYNC_SPLIT_ABOVE=0 splits every batch",
                 logging.INFO,
             )

@@ -193,10 +193,13 @@ def _may_have_small_calls(model: WatchedModel) -> bool:
 
 def _over_small(model: WatchedModel, nearest: Nearest, samples: int, can_defer: bool) -> WholeNeed:
     """Returns the activations of a whole call, over the most that a small one may have."""
-    if not (nearest.demand and (allowed := for_small_call(model))):
+    if not (nearest.demand and _may_have_small_calls(model)):
         return WholeNeed()
     fixed = nearest.demand.fixed_bytes
-    return WholeNeed(*((x - fixed) / allowed for x in _need_of_whole(nearest, samples, can_defer)))
+    activations = [x - fixed for x in _need_of_whole(nearest, samples, can_defer)]
+    is_long = min(activations) > fitting.SMALL * room.size_of_gpu(_device_of(model))
+    allowed = 0 if is_long else for_small_call(model)  # which walks through all weights
+    return WholeNeed(*(x / allowed for x in activations)) if allowed else WholeNeed()
 
 
 def for_small_call(model: WatchedModel) -> float:
@@ -213,15 +216,8 @@ def for_small_call(model: WatchedModel) -> float:
         free=room.free_bytes(device),
         allocated=room.allocator_bytes(device, "allocated"),
         for_step=step_bytes + sum(watched.missing_gradients(device, model).values()),
-        longest=max(map(_activations_of, _training_demands()), default=0),
         calls=max(usual_calls, sum(map(position_of_call, models)) + 1),
     ).for_small_call
-
-
-@torch.enable_grad()
-def _activations_of(turn: Demand) -> float:
-    """Returns the least that the call of a measured `turn` would have needed as a whole one."""
-    return turn.bytes_of_whole(turn.tokens, turn.shape.samples, True) - turn.fixed_bytes
 
 
 def _training_limits() -> list[Limits]:

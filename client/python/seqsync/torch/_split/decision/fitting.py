@@ -6,9 +6,9 @@ all predictions are upper bounds.
 
 Note [Small calls]
 Under a number, a call is short only beside a longer one. A run that begins with short batches would
-so give each of them a turn, which costs many times their own time. Until a long batch has come, the
-calls of a step therefore run whole if their activations need at most 1/16 of the GPU. A batch is
-long if it needs more. From then on, its turn sets the peak of memory, and no whole call exceeds it.
+so give each of them a turn, which costs many times their own time. The calls of a step therefore
+also run whole if their activations need at most 1/16 of the GPU. That leaves the peak of a job as
+it is, unless even its longest turn needs less.
 
 The choice follows from the GPU's size and the job's own tensors, so that a run repeats. A job that
 fills most of its GPU has no small calls. The free memory matters only if something outside the job
@@ -25,7 +25,7 @@ from seqsync.torch._split.decision.reasons import CallRoute, Reason
 PROMPT_TOKENS = 1024  # the most that the text encoder of a diffusion model gets for a sample
 USABLE = 0.7  # of the free memory. The rest is for the allocator's gaps and for wrong predictions.
 _HARMLESS = 1 / 16  # of the free memory. No prediction is so wrong that such a call would fail.
-_SMALL = 1 / 16  # of a GPU's size. See Note [Small calls].
+SMALL = 1 / 16  # of a GPU's size. See Note [Small calls].
 _FOR_IMAGES = 1 / 4  # of the free memory, which a VAE may take without a turn
 _FOR_COMMUNICATORS = 1 / 16  # of the free memory. They stay open, and shorten the longest sample.
 # In less free memory than this many times the gradients, a turn may fail where a whole call fits.
@@ -62,17 +62,15 @@ class GpuUse(NamedTuple):
     free: float
     allocated: float  # by the job
     for_step: float  # that a step in turns adds to that, with its gradients
-    longest: float  # the activations that the largest measured turn would have had as a whole call
     calls: int = 1  # before one backward pass
 
     @property
     def for_small_call(self) -> float:
         """Has the most activations of a small call, or 0. See Note [Small calls]."""
-        of_step = _SMALL * self.size
+        of_step = SMALL * self.size
         is_full = self.allocated + self.for_step > USABLE * self.size
         is_taken = self.for_step + 2 * of_step > self.free
-        has_long_batch = self.calls * self.longest > of_step
-        return 0 if is_full or is_taken or has_long_batch else of_step / self.calls
+        return 0 if is_full or is_taken else of_step / self.calls
 
 
 class Prediction(NamedTuple):

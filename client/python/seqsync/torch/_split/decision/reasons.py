@@ -98,8 +98,7 @@ class Reason(enum.Enum):
     SHORT = _Entry(WHOLE, "its batch counts as short", remedy=_LOWER_LIMIT)
     SMALL = _Entry(
         WHOLE,
-        "no long batch has come yet, and its activations were predicted to need at most 1/16 of "
-        "the GPU",
+        "its activations were predicted to need at most 1/16 of the GPU",
         remedy=_LOWER_LIMIT,
     )
     NOT_SHORT = _Entry(TURN, "SEQSYNC_SPLIT is a number, and it would raise the peak")
