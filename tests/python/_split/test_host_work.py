@@ -1,5 +1,6 @@
 """A turn keeps the host ahead of the GPU: it makes no wait, and usually has no function mode."""
 
+import functools
 import os
 import traceback
 import warnings
@@ -15,6 +16,7 @@ from support.tiny_models import packed, text, tiny
 from torch import empty as allocate
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from transformers import LlamaModel
 
 from seqsync.torch._internals import compat
 
@@ -117,6 +119,26 @@ def check_rewritten_inputs(folder):
 
 def test_a_turn_plans_with_the_values_that_the_model_has_written(gpus, tmp_path):
     gpus(check_rewritten_inputs, tmp_path)
+
+
+def check_patched_class(folder):
+    original = LlamaModel.forward
+
+    @functools.wraps(original)
+    def with_documents(self, input_ids, **options):
+        positions = torch.arange(input_ids.shape[1], device="cuda")[None] % 24
+        return original(self, input_ids, **options | {"position_ids": positions})
+
+    join(folder)
+    LlamaModel.forward = with_documents
+    batch = batches()["no mask"]
+    model, expected = plain_and_split(lambda: tiny(use_cache=False), {"": batch})
+    torch.testing.assert_close(gradients(model, batch), expected[""], rtol=1e-3, atol=1e-5)
+
+
+@pytest.mark.thorough
+def test_a_patch_of_the_class_may_pass_its_own_positions(gpus, tmp_path):
+    gpus(check_patched_class, tmp_path)
 
 
 class CountsModes(Net):

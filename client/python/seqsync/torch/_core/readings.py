@@ -112,9 +112,11 @@ class Readings:
 
     def note_copy(self, x: Tensor, values: Tensor) -> None:
         """Notes that the host has the `values` of `x`. That also serves the views of `x`."""
-        if x.is_cuda and x.is_contiguous() and x.nbytes == x.untyped_storage().nbytes():
+        fills_storage = x.is_contiguous() and x.nbytes == x.untyped_storage().nbytes()
+        if x.is_cuda and fills_storage and not x.is_inference():  # whose writes nothing counts
             self._copies[x.untyped_storage()] = _Copy(values.contiguous(), compat.write_count(x))
 
+    @compat.outside_graphs
     def forget_copy(self, x: Tensor) -> None:
         """Precedes a write that PyTorch may not count."""
         if self._copies and type(x) is Tensor and x.layout == torch.strided and not x.is_nested:

@@ -43,22 +43,22 @@ def of_module(module: nn.Module, parameters: Mapping[str, nn.Parameter]) -> dict
     """
     kept = set(map(id, parameters.values()))
     found: dict[str, Tensor] = dict(parameters)
-
-    def add(prefix: str, owner: nn.Module) -> None:
-        for name, parameter in compat.parameters_of(owner).items():
-            if parameter is not None and id(parameter) in kept:
-                found[prefix + name] = parameter
-                if "SCB" in vars(parameter) and (x := _int8_scales(owner, parameter)) is not None:
-                    found[f"{prefix}{name}.SCB"] = x
-        for name, buffer in compat.buffers_of(owner).items():
-            if buffer is not None and _is_quantized(buffer):
-                found[prefix + name] = buffer
-        for name, child in compat.modules_of(owner).items():
-            if child is not None:
-                add(f"{prefix}{name}.", child)
-
-    add("", module)
+    _add_weights(found, "", module, kept)
     return {name: x for name, x in found.items() if replicas.has_values(x)}
+
+
+def _add_weights(found: dict[str, Tensor], prefix: str, module: nn.Module, kept: set[int]) -> None:
+    for name, parameter in compat.parameters_of(module).items():
+        if parameter is not None and id(parameter) in kept:
+            found[prefix + name] = parameter
+            if "SCB" in vars(parameter) and (x := _int8_scales(module, parameter)) is not None:
+                found[f"{prefix}{name}.SCB"] = x
+    for name, buffer in compat.buffers_of(module).items():
+        if buffer is not None and _is_quantized(buffer):
+            found[prefix + name] = buffer
+    for name, child in compat.modules_of(module).items():
+        if child is not None:
+            _add_weights(found, f"{prefix}{name}.", child, kept)
 
 
 def _int8_scales(layer: nn.Module, parameter: Tensor) -> Tensor | None:

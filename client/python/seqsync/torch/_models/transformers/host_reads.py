@@ -54,7 +54,7 @@ def avoiding_waits(
         documents = original(positions)
         if documents is None or documents.is_cuda:
             return documents
-        on_gpu = upload(documents, position_ids.device)
+        on_gpu = upload(documents.clone(), position_ids.device)  # which keeps no second copy
         call.readings.note_copy(on_gpu, documents)
         return on_gpu
 
@@ -90,7 +90,11 @@ def _counts_positions_up(model: nn.Module | None) -> bool:
     frame = sys._getframe()
     while frame.f_back and str(frame.f_globals.get("__name__")).startswith(_PASSING):
         frame = frame.f_back
-    return frame.f_code is forward.__code__ and not script_code.in_functions(model.forward)
+    if frame.f_code is not forward.__code__:
+        return False
+    return not script_code.in_functions(
+        model.forward, type(model).forward
+    )  # A patch may pass some.
 
 
 def _assumed_consecutive(call: SplitCall, positions: Tensor) -> Tensor:

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils.hooks import RemovableHandle
 
 from seqsync.torch._core.gpu import allocator
 from seqsync.torch._internals import compat
@@ -62,19 +63,20 @@ class IdleBuckets:
         of the activations shrinks, as in the plain run. Leaving earlier would put a third copy
         of a large embedding's gradient beside the new one and its quotient.
         """
-        held = list(self._held.values())
         with removing_hooks() as handles:
             with torch.enable_grad():
-                for (p, grad), present in zip(
-                    held, gradients_of([p for p, _ in held]), strict=True
-                ):
-                    if p.requires_grad and present is grad:
-                        hook = functools.partial(self._move_out_unless_added_to, p)
-                        handles.append(compat.node_of(p).register_prehook(hook))
-                        handles.append(p.register_post_accumulate_grad_hook(self._move_out))
-                    else:  # The pass may skip this weight, and DDP would still overwrite its slot.
-                        self._move_out(p)
+                for p, _ in list(self._held.values()):
+                    handles += self._hooks_to_move_out(p)
             yield
+
+    def _hooks_to_move_out(self, p: Tensor) -> list[RemovableHandle]:
+        (present,) = gradients_of([p])
+        if not p.requires_grad or present is not self._held[id(p)][1]:
+            self._move_out(p)  # The pass may skip it, and DDP would still overwrite its slot.
+            return []
+        hook = functools.partial(self._move_out_unless_added_to, p)
+        before = compat.node_of(p).register_prehook(hook)
+        return [before, p.register_post_accumulate_grad_hook(self._move_out)]
 
     @contextlib.contextmanager
     def leaving_cached_blocks(self, ddp: Any) -> Iterator[None]:
