@@ -179,6 +179,40 @@ def test_the_prediction_bounds_the_peak(gpus, tmp_path, name):
         assert all(1 <= x <= 2 * longer for x, longer in inference), inference
 
 
+def ratios_of_padded_pairs(folder):
+    """Returns predicted over real memory for an encoder-decoder whose first batch has padding."""
+    from transformers import BartConfig, BartForConditionalGeneration
+
+    start(folder)
+    config = BartConfig(vocab_size=100, encoder_layers=2, decoder_layers=2, use_cache=False)
+    with torch.device("cuda"):
+        module = BartForConditionalGeneration(config).bfloat16()
+    model = nn.parallel.DistributedDataParallel(module)
+
+    def peak(samples):
+        ids = torch.ones(samples, 1024, dtype=torch.long, device="cuda")
+        mask = torch.ones_like(ids)
+        mask[1:, 768:] = 0
+        torch.cuda.reset_peak_memory_stats()
+        before = torch.cuda.memory_allocated()
+        model(ids, mask, labels=ids[:, :96].clone()).loss.backward()
+        return torch.cuda.max_memory_allocated() - before
+
+    for _ in range(2):
+        peak(8)
+    (demand,) = vars(module)[MARK].short_calls.limits(module, True).demands()
+    return [demand.bytes_of_whole(n * 1024, n, False) / peak(n) for n in (4, 16)]
+
+
+@pytest.mark.thorough
+def test_the_masks_of_a_padded_turn_count_once(gpus, tmp_path):
+    env = mock_gpu.settings(without_values=True, longest_index=40_000)
+    imports = ["transformers.models.bart.modeling_bart"]
+    for ratios in gpus(ratios_of_padded_pairs, tmp_path, env=env, imports=imports):
+        print(ratios)
+        assert all(1 <= x <= 1.35 for x in ratios), ratios
+
+
 def deferring_under_fsdp2(folder):
     from torch.distributed.fsdp import fully_shard
 

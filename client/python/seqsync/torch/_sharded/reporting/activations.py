@@ -89,6 +89,7 @@ class Measurement:
         self._kept: dict[StorageWeakRef, tuple[int, Span]] = {}
         self._gathers: dict[StorageWeakRef | None, Cause] = {}  # that have made those whole
         self._created: dict[StorageWeakRef, int] = {}  # by the call, with their bytes
+        self._unmasked: dict[int, tuple[int, int]] = {}  # pairs and repeated bytes, by their span
         self._layer = Totals()
         self._whole = WholeCall()
         self._largest_whole = WholeTensor()
@@ -145,10 +146,13 @@ class Measurement:
             self._whole.add(count * nbytes)
         self._note_gradient(nbytes * has_gradients)
 
-    def record_sdpa(self, query: Tensor, key: Tensor) -> None:
+    def record_sdpa(self, query: Tensor, key: Tensor, has_mask: bool, repeated: int) -> None:
+        """With a mask, transformers would copy K/V to so many `repeated` bytes."""
         keys = key.shape[:-3].numel() * key.shape[-2]
         self._whole.keys = max(self._whole.keys, keys)
         self._whole.pairs = max(self._whole.pairs, keys * query.shape[-2])
+        if not has_mask:  # A later batch may have padding, and then saves more.
+            self._unmasked[len(self._spans)] = keys * query.shape[-2], repeated
 
     def _note_gradient(self, nbytes: float) -> None:
         self._whole.largest_gradient = max(self._whole.largest_gradient, nbytes)
@@ -288,6 +292,10 @@ class Measurement:
                 footprint.counted.add(storage)
         freed = (self._values[x].counted for x in self._kept if x.expired() and x in self._values)
         footprint.whole = dataclasses.replace(self._whole, saved_attentions=len(attentions))
+        for index, (pairs, repeated) in self._unmasked.items():
+            if self._spans[index].end in attentions:
+                footprint.whole.unmasked_pairs += pairs
+                footprint.whole.unrepeated_bytes += repeated
         footprint.whole.kept = (footprint.saved + footprint.other).in_one_process - sum(freed)
         return footprint
 

@@ -38,7 +38,10 @@ def of_sdpa(
     **_options: Any,
 ) -> list[Value]:
     """Takes the arguments of SDPA. With `repeats_heads`, its caller copies K/V for each head."""
-    measurement.record_sdpa(query, key)
+    has_groups = query.shape[:-2] != key.shape[:-2]
+    repeated = _repeated(query, key, value) * operand_dtype(query).itemsize if has_groups else 0
+    has_mask = attn_mask is not None and attn_mask.shape[:-3] == query.shape[:-3]  # of each sample
+    measurement.record_sdpa(query, key, has_mask, repeated)
     operands = query, key, value
     takes_groups = enable_gqa or repeats_heads
     if not _is_fused(*operands, attn_mask, dropout_p, is_causal, takes_groups):
@@ -88,9 +91,13 @@ def _bytes_per_weight(q: Tensor, dtype: torch.dtype, dropout: float) -> int:
 
 def _growth(q: Tensor, k: Tensor, v: Tensor, dtype: torch.dtype) -> int:
     """Returns how much larger the operands are in `dtype`, with K/V for each head of `q`."""
-    repeated = math.prod(q.shape[:-2]) * k.shape[-2] * (k.shape[-1] + v.shape[-1])
-    given = q.numel() + k.numel() + v.numel()
-    return max((q.numel() + repeated) * dtype.itemsize - given * operand_dtype(q).itemsize, 0)
+    grown = (q.numel() + _repeated(q, k, v)) * dtype.itemsize
+    return max(grown - (q.numel() + k.numel() + v.numel()) * operand_dtype(q).itemsize, 0)
+
+
+def _repeated(q: Tensor, k: Tensor, v: Tensor) -> int:
+    """Returns the elements of K/V with a copy for each head of `q`."""
+    return math.prod(q.shape[:-2]) * k.shape[-2] * (k.shape[-1] + v.shape[-1])
 
 
 def _mask(measurement: Measurement, mask: Tensor, dtype: torch.dtype) -> Value:

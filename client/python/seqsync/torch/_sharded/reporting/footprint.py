@@ -107,6 +107,8 @@ class WholeCall:
     keys: int = 0  # of all samples, in the largest call of SDPA
     pairs: int = 0  # likewise, of a query and a key
     saved_attentions: int = 0  # the calls of attention outside checkpoints
+    unmasked_pairs: int = 0  # the sum over those calls of SDPA that lack a mask for each sample
+    unrepeated_bytes: int = 0  # likewise, of the K/V that a mask would have them copy for each head
 
     def add(self, nbytes: float) -> None:
         """Notes a new tensor, or with negative `nbytes` the end of one."""

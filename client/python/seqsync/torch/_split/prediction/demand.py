@@ -126,14 +126,19 @@ class Demand:
         whole, growth = self.footprint.whole, self.growth(tokens, samples)
         pairs = tokens**2 / samples if self.attention.of_pair else 0
         repeated = tokens * self.attention.of_token if self.attention.of_pair else 0
+        # Each layer without a checkpoint saves its own bias and K/V.
+        saved = whole.saved_attentions * (_BIAS_BYTES * pairs + repeated)
         if self.attention.of_pair == MASK_BYTES and whole.pairs:  # A vision tower has no mask.
-            pairs = whole.pairs * (tokens / self.tokens) ** 2 * self.shape.samples / samples
-            repeated = whole.keys * tokens / self.tokens * self.attention.of_token
+            ratio = tokens / self.tokens
+            of_pairs = ratio**2 * self.shape.samples / samples
+            pairs = of_pairs * whole.pairs
+            repeated = ratio * whole.keys * self.attention.of_token
+            # The turn has counted those of the layers that had a mask.
+            saved = of_pairs * _BIAS_BYTES * whole.unmasked_pairs + ratio * whole.unrepeated_bytes
         attention = self.attention.of_pair * pairs + repeated
         if not torch.is_grad_enabled():
             return self._without_gradients(growth, defers, attention) + self.cache_of(tokens)
-        # All layers share the flags, but each one without a checkpoint saves its own bias and K/V.
-        masks = pairs + whole.saved_attentions * (_BIAS_BYTES * pairs + repeated)
+        masks = pairs + saved  # All layers share the flags.
         attention += repeated - pairs  # with the gradients of K/V, and without the flags
         return self._with_gradients(growth, 1, defers, attention, masks, gradients)
 
