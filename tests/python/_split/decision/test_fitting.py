@@ -320,6 +320,39 @@ def test_offloaded_weights_leave_the_decision_to_the_gpu(gpus, tmp_path):
     assert gpus(_devices_with_offloaded_weights, tmp_path) == [{"cuda"}] * 2
 
 
+class WithSpans(torch.nn.Module):
+    """As in GLiNER, no planned attention shows its tokens, and there are 12 spans for a word."""
+
+    def __init__(self):
+        super().__init__()
+        self.embedding = torch.nn.Embedding(10, 64)
+        self.blocks = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(24)))
+
+    def forward(self, ids, spans):
+        return self.blocks(self.embedding(ids)).mean() + spans.float().mean()
+
+
+def _turns_of_a_validation_with_spans():
+    set_variable(2)
+    model = torch.nn.parallel.DistributedDataParallel(WithSpans())
+
+    def call(tokens, words):
+        ids, spans = torch.ones(1, tokens), torch.ones(1, 12 * words, 2)
+        return model(ids.long(), spans.long())
+
+    for words in 1500, 1200:
+        call(2000, words).backward()
+    before = seqsync.torch.explain(model).batches.split
+    with torch.no_grad():
+        call(2000, 1500)
+    return seqsync.torch.explain(model).batches.split - before
+
+
+@needs("torch", "2.9", "the count of activations")
+def test_an_input_that_turns_out_to_vary_alone_raises_no_bound(launch):
+    assert launch(_turns_of_a_validation_with_spans) == [0, 0]
+
+
 def _turns_of_decoding():
     set_variable(2)
     net = torch.nn.Transformer(128, 2, 2, 2, 512, dropout=0.0, batch_first=True)

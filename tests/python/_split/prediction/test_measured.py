@@ -23,7 +23,7 @@ def measured(shape, nbytes, earlier=()):
     tokens = shape.sizes["source"].elements
     footprint = Footprint(whole=WholeCall(created=nbytes, kept=nbytes))
     demand = Demand(footprint, shape, tokens, 2, WeightBytes(0, 0, 0, 0), AttentionBytes(), 0)
-    new = Measured(shape, tokens, demand, Integers())
+    new = Measured(shape, tokens, tokens, demand, Integers())
     for turn in earlier:
         new.find_counters(turn)
     return [*earlier, new]

@@ -108,12 +108,12 @@ class Limits:
             self._pair_cost = max(self._pair_cost, of_pair / (FEATURE_BYTES * width))
         self._is_compiled |= bool(call.graphs)
         for turn in self.turns_of(kind, shape):
-            turn.note_tokens(shape, self.tokens_of(shape.sizes, call))
+            turn.note_tokens(shape, _counted_tokens(call))
 
     def tokens_of(self, sizes: Sizes, call: SplitCall) -> float:
         """Returns the tokens of a split `call`, or a prediction if its attention hides them."""
         if max(call.attended_tokens, default=0) > call.group.size:
-            return max(call.first_tokens, *call.attended_tokens)
+            return _counted_tokens(call)
         return self.predict(sizes)
 
     def turns_of(self, kind: Hashable, shape: Shape) -> Sequence[Measured]:
@@ -148,11 +148,11 @@ class Limits:
         tokens = self.tokens_of(shape.sizes, call)
         footprint = call.footprint
         demand = self._demand_of(call, footprint, shape, allocated) if footprint else None
-        new = Measured(shape, tokens, demand, self.integers)
+        new = Measured(shape, tokens, _counted_tokens(call), demand, self.integers)
         for turn in turns:
             new.find_counters(turn)
         for turn in turns:
-            new.note_tokens(turn.shape, turn.tokens)
+            new.note_tokens(turn.shape, turn.counted_tokens)
         turns.append(new)
         if demand and earlier and len(earlier.footprint.losses) == len(demand.footprint.losses):
             demand.script = earlier.script * demand.tokens / earlier.tokens
@@ -233,6 +233,10 @@ class Limits:
     def heads_in(self, module: nn.Module) -> tuple[nn.Linear, ...]:
         """Returns the layers whose logits a whole call can defer."""
         return head.layers_like(module, self._head) if self._head and not self._is_compiled else ()
+
+
+def _counted_tokens(call: SplitCall) -> int:
+    return max([call.first_tokens, *call.attended_tokens])
 
 
 def _cache_bytes_of_token(call: SplitCall) -> int:

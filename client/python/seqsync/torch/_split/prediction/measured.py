@@ -51,6 +51,7 @@ class Measured:
 
     shape: Shape
     tokens: float
+    counted_tokens: int  # The `tokens` may be a prediction, which later turns change.
     demand: Demand | None  # unless that turn has hidden its memory
     integers: Integers  # of all calls of its module, also of later ones
     counters: set[str] = dataclasses.field(default_factory=set)  # as far as the turns show
@@ -87,12 +88,12 @@ class Measured:
             if min(as_factor, as_length) >= _LOOSE:
                 self.counters.add(name)
 
-    def note_tokens(self, shape: Shape, tokens: float) -> None:
+    def note_tokens(self, shape: Shape, counted: int) -> None:
         """Follows another turn, whose inputs may not explain its tokens, as with durations."""
         growth = max(self.ratios_of(shape), default=0)
-        if growth >= 1 and math.isfinite(tokens):
+        if growth >= 1 and self.counted_tokens:
             # The square is for a table of relative positions, which counts a token for each pair.
-            self.excess = max(self.excess, tokens / (growth**2 * self.tokens))
+            self.excess = max(self.excess, counted / (growth**2 * self.counted_tokens))
 
 
 class Nearest(NamedTuple):
