@@ -33,7 +33,7 @@ from seqsync.torch._models.wrap import (
 )
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.compiled import tiles
-from seqsync.torch._sharded.interop import traced
+from seqsync.torch._sharded.interop import new_memory, traced
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.operators import Op
 from seqsync.torch._sharded.reporting.activations import measuring
@@ -125,7 +125,7 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     local_args = tuple(_local_input(call, y, x, adds_token) for y in args)
     local_kwargs = {name: _local_input(call, y, x, adds_token) for name, y in kwargs.items()}
     try:
-        with entered(None):
+        with entered(None), new_memory.paused():
             if not routing and _needs_tiles(call, module, x):
                 result = _mlp_in_tiles(call, module, *local_args)
             else:

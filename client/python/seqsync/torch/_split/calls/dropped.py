@@ -23,6 +23,7 @@ from seqsync.torch._split import phases
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
 
+_ALL_PHASES = tuple(phases.Phase)
 _COLLECTIONS_MAX = 32  # for each model
 
 _seen: weakref.WeakKeyDictionary[WatchedModel, set[tuple[int, ...]]] = weakref.WeakKeyDictionary()
@@ -42,7 +43,7 @@ def _free_memory(original: Callable[..., object], *args: object) -> object:
 
 
 def _collect() -> None:
-    if phases.is_background_thread() or phases.of_thread(*phases.Phase) or phases.is_in_backward():
+    if phases.is_background_thread() or phases.of_thread(*_ALL_PHASES) or phases.is_in_backward():
         return
     if any(list(map(_has_new_count, watched.models()))):
         handshakes.collect_garbage()

@@ -12,13 +12,11 @@ from torch import Tensor, nn
 
 from seqsync._patching import patched
 from seqsync.torch._internals import compat, tree
-from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._sharded.logits import sizes
 from seqsync.torch._sharded.logits.copies import WeightCopies
 from seqsync.torch._sharded.logits.formula import Formula
 from seqsync.torch._sharded.logits.head import dtype_of_linear
 from seqsync.torch._split.outputs import logits
-from seqsync.torch._split.prediction import tokens
 from seqsync.torch._split.prediction.demand import layers_of
 
 _LARGE_LOGITS = 1 << 26  # elements, which take 256 MiB in float32
@@ -42,11 +40,9 @@ def _is_ordinary(layer: nn.Linear) -> bool:
     return type(layer).forward is nn.Linear.forward and "forward" not in vars(layer)
 
 
-def deferring_if_large(
-    module: nn.Module, inputs: Inputs
-) -> contextlib.AbstractContextManager[None]:
+def deferring_if_large(module: nn.Module) -> contextlib.AbstractContextManager[None]:
     """Returns a block for a whole call without gradients, in which large logits are deferred."""
-    if not tokens.are_many(inputs) or compat.uses_compile():  # whose graphs would break
+    if compat.uses_compile():  # whose graphs would break
         return contextlib.nullcontext()
     layers = (x for x in tree.modules(module) if isinstance(x, nn.Linear) and _is_ordinary(x))
     heads = [x for x in layers if sizes.is_head(x.out_features, x.in_features)]

@@ -56,13 +56,14 @@ class Shape(NamedTuple):
 
     @classmethod
     def of(cls, inputs: Inputs, pickled_bytes: int) -> Shape:
-        shapes = [x.shape for x in tensors_of(inputs).values()]
+        tensors = tensors_of(inputs)  # once, since a KV cache has many
+        shapes = [x.shape for x in tensors.values()]
         samples = min((shape[0] for shape in shapes if len(shape) > 1), default=1)
         axes = frozenset(length for shape in shapes for length in shape)
         integers = {name: x for name, x in inputs.items() if type(x) is int and x > 0}
         given = {name: x for name, x in inputs.items() if x is not None}
         flags = frozenset((name, isinstance(x, int) and x <= 0) for name, x in given.items())
-        return cls(sizes_of(inputs, pickled_bytes), samples or 1, integers, axes, flags)
+        return cls(sizes_of(dict(tensors), pickled_bytes), samples or 1, integers, axes, flags)
 
     def ratios_to(self, earlier: Shape) -> list[float]:
         """Returns the growth of each tensor, since memory may grow with any of them.
