@@ -48,7 +48,7 @@ def zeroed(runtime: Runtime, options: CallOptions) -> contextlib.AbstractContext
 
 
 def paused() -> contextlib.AbstractContextManager[object]:
-    """Returns a block for seqsync's own work, or for known code on plain shards, without the mode."""
+    """Returns a block without the mode, for seqsync's own work or known code on plain shards."""
     is_innermost = _ZeroedMemory in map(type, compat.function_modes()[-1:])
     return compat.without_innermost_mode() if is_innermost else contextlib.nullcontext()
 
