@@ -41,7 +41,7 @@ NEWEST = versions.NEWEST_TESTED["torch"]
 # Private names in these files that are not PyTorch's.
 NOT_OF_PYTORCH = {
     *"_local_mapping _memory_efficient_attention _memory_efficient_attention_forward".split(),
-    "_gradient_checkpointing_func",
+    *("_gradient_checkpointing_func", "_preprocess_mask_arguments"),  # of transformers
     *("_model_registry", "_tracking_service"),  # of MLflow
     "_seqsync_fsdp1",
     *(part for name in SOURCES for part in name.split(".")),

@@ -116,6 +116,12 @@ class Readings:
         if x.is_cuda and fills_storage and not x.is_inference():  # whose writes nothing counts
             self._copies[x.untyped_storage()] = _Copy(values.contiguous(), compat.write_count(x))
 
+    def uploaded(self, values: Tensor, device: torch.device) -> Tensor:
+        """Returns the host's `values` on a GPU, without a wait, and keeps them as its copy."""
+        x = upload(values.clone(), device)  # which `values` itself would keep alive
+        self.note_copy(x, values)
+        return x
+
     @compat.outside_graphs
     def forget_copy(self, x: Tensor) -> None:
         """Precedes a write that PyTorch may not count."""

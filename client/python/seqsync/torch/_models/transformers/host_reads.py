@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -24,7 +23,6 @@ from seqsync.torch._models.arguments import Inputs, by_name
 from seqsync.torch._models.transformers import script_code, sources
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.tensor import full_tensor
-from seqsync.torch._transport.memory import upload
 
 _PASSING = "seqsync.", "transformers.masking_utils", "transformers.utils."
 
@@ -54,9 +52,7 @@ def avoiding_waits(
         documents = original(positions)
         if documents is None or documents.is_cuda:
             return documents
-        on_gpu = upload(documents.clone(), position_ids.device)  # which keeps no second copy
-        call.readings.note_copy(on_gpu, documents)
-        return on_gpu
+        return call.readings.uploaded(documents, position_ids.device)
 
     return _patches.mask_arguments.wrapped(_convert_mask, find_documents)
 
@@ -87,10 +83,10 @@ def _counts_positions_up(model: nn.Module | None) -> bool:
     definition = sources.definition_of(forward) if sources.is_of_model(forward) else None
     if model is None or forward is None or not (definition and definition.counts_positions_up):
         return False
-    frame = sys._getframe()
-    while frame.f_back and str(frame.f_globals.get("__name__")).startswith(_PASSING):
+    frame = inspect.currentframe()
+    while frame and str(frame.f_globals.get("__name__")).startswith(_PASSING):
         frame = frame.f_back
-    if frame.f_code is not forward.__code__:
+    if frame is None or frame.f_code is not forward.__code__:
         return False
     return not script_code.in_functions(
         model.forward, type(model).forward

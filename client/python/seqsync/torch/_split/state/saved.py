@@ -164,8 +164,7 @@ class SavedState:
     def to_lend(self, group: Group, device: torch.device) -> Lent:
         """Returns this rank's values at the places where the ranks differ. Collective."""
         reach = self._reach
-        flat = {place: repr(x) for place, x in reach.data.items() if is_flat(x)}
-        with_graph = [k for k, x in reach.data.items() if k not in flat and _has_graph(x)]
+        flat, with_graph = _flat_and_with_graph(reach.data)
         generators = {
             path: self._snapshot.saved[path]
             for path, x in self._snapshot.opaque.items()
@@ -178,9 +177,8 @@ class SavedState:
         digests: dict[Any, object] = {path: repr(values) for path, values in scalars.items()}
         copies: dict[int, Any] = {}
         data = {place: stable_copy(x, copies) for place, x in reach.data.items()}
-        undescribed = data.keys() - flat.keys() - set(with_graph)  # The latter are always sent.
         digests.update(flat)
-        digests.update(self._descriptions({k: x for k, x in data.items() if k in undescribed}))
+        digests.update(self._descriptions(data, without={*flat, *with_graph}))
         digests.update(self.large.digests(group.rank))
         digests.update({path: _digest(state) for path, state in generators.items()})
         places = snapshot.differing(group, digests).union(with_graph)
@@ -215,12 +213,13 @@ class SavedState:
         path = self.large.conflict() or next((f"{path}.{key}" for path, key in lent), None)
         return reach.obstacle or (path and used_by_thread(path))
 
-    def _descriptions(self, data: dict[tuple[str, Any], Any]) -> dict[tuple[str, Any], str]:
+    def _descriptions(self, data: dict[Place, Any], without: set[Place]) -> dict[Place, str]:
         """Returns a text for each mutable value, by which the ranks compare it.
 
         A large constant, such as a table of positions, is read again only after a write that
         PyTorch has counted. For other writes, see Note [Missed state] in reach.py.
         """
+        data = {place: x for place, x in data.items() if place not in without}
         constants = {id(x) for x in self._constants.values() if not x.is_inference()}
         found = {}
         for place, x in data.items():
@@ -573,6 +572,12 @@ def _is_own_work(value: object) -> bool:
     return any(
         isinstance(x, nn.Module | nn.Parameter) for x in (*packed.tensors, *packed.references)
     )
+
+
+def _flat_and_with_graph(data: dict[Place, Any]) -> tuple[dict[Place, str], list[Place]]:
+    """Returns the text of each flat value, and the places of those that are always sent."""
+    flat = {place: repr(x) for place, x in data.items() if is_flat(x)}
+    return flat, [place for place, x in data.items() if place not in flat and _has_graph(x)]
 
 
 def _has_graph(value: object) -> bool:
