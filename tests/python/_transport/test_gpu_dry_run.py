@@ -103,6 +103,54 @@ def test_the_gpu_and_its_host_wait_for_each_other():
     assert seconds([plan, transfer], [transfer, kernel]) == [4 + 2, 4 + 2 + 10]
 
 
+def test_further_turns_are_priced_for_the_whole_group():
+    from dry_run.costs import Attention, Cost
+    from dry_run.operations import Operation, Transfer
+    from dry_run.turn_cost import step_seconds
+
+    def attention(flops):
+        work = Attention(is_backward=False, flops=flops)
+        return Operation(0, work.cost("cudnn"), stream=0, attention=work)
+
+    def transfer(kind, number):
+        return Operation(
+            0, Cost(kind, 1), stream=0, transfer=Transfer(kind, [(kind, number)], 1, 0)
+        )
+
+    of_sample, of_prompt = attention(1e15), attention(1e14)
+    step = []
+    for turn in range(2):
+        step += [transfer("all-gather", turn), transfer("all-to-all", turn), of_sample, of_prompt]
+    # Instead of half of the bytes, 7/8 of the weights and 3/4 of the heads go to other ranks.
+    turn_of_4 = 1.75 + 1.5 + 2 * of_sample.cost.seconds + of_prompt.cost.seconds
+    assert step_seconds([step, step], group=4, host_factor=1) == pytest.approx(4 * turn_of_4)
+
+
+def early_work_of_steps():
+    from dry_run import ranks, steady
+
+    import seqsync.torch
+
+    job = small_job()
+    with steady.watching() as early:
+        model, _, _ = ranks.build(job)
+        seqsync.torch.parallelize(model)
+        counts = []
+        for number in range(1, 6):
+            if number == 3:
+                early.skip_early_steps()
+            job.model.script(model, job.batches[0])().backward()
+            counts.append(early.take_count())
+    return counts
+
+
+@pytest.mark.prerelease
+def test_early_work_is_counted_until_it_is_skipped(gpus):
+    """Step 4 would count activations, and step 5 would check for an idle GPU."""
+    counts, _ = gpus(early_work_of_steps, env=mock_gpu.settings(without_values=True))
+    assert counts == [1, 1, 0, 0, 0]
+
+
 def fragmented():
     """The small tensor stays in the segment of the first, which is too short for the last."""
     from lean_layers import allocations

@@ -40,6 +40,17 @@ def test_waits_of_the_dry_run(gpus, name):
     assert_no_regression(report.run(name, *report.JOBS[name], run_job))
 
 
+def test_the_cost_of_a_turn(gpus):
+    from dry_run import turn_cost, workloads
+
+    model = workloads.Documents(layers=2, heads=8, kv_heads=8, mlp_width=768, vocabulary=1024)
+    case = turn_cost.CASES["cost-fsdp"]._replace(model=model, calls=None)
+    rows = list(turn_cost.run("small", case, gpus=gpus))
+    assert_no_regression(rows)
+    values = {row["name"]: row["value"] for row in rows}
+    assert values["small: a turn's Python calls over plain"] > 1
+
+
 def listed(function, *arguments):
     return list(function(*arguments))
 
