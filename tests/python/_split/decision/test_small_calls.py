@@ -21,16 +21,17 @@ GPU = mock_gpu.settings(without_values=True, memory_mib=GPU_MIB)
 WHOLE, SPLIT = 1, 2
 
 
+def block():
+    with torch.device("cuda"):
+        return nn.Sequential(nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH))
+
+
 class Run:
-    def __init__(self, folder):
+    def __init__(self, folder, repeats=1):
         join(folder)
         self.log = set_variable(2)
-        with torch.device("cuda"):
-            layers = (
-                nn.Sequential(nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH))
-                for _ in range(2)
-            )
-            self.model = nn.parallel.DistributedDataParallel(nn.Sequential(*layers))
+        layers = [block(), block()] * repeats
+        self.model = nn.parallel.DistributedDataParallel(nn.Sequential(*layers))
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.0)
 
     def loss(self, tokens):
@@ -79,6 +80,37 @@ def _with_other_calls(folder):
 @pytest.mark.thorough
 def test_other_trained_weights_are_measured_and_several_calls_share_the_limit(gpus, tmp_path):
     gpus(_with_other_calls, tmp_path, env=GPU)
+
+
+def _from_another_line(folder):
+    run = Run(folder)
+    assert run.train(2000, 2000) == [SPLIT, WHOLE]
+    with chosen_sizes() as sizes:
+        run.model(torch.zeros(1, 2000, WIDTH, device="cuda")).mean().backward()
+    assert sizes == [SPLIT]
+
+
+@pytest.mark.thorough
+def test_a_call_from_another_line_is_measured(gpus, tmp_path):
+    """It may select other layers, with an argument such as mode="rollout"."""
+    gpus(_from_another_line, tmp_path, env=GPU)
+
+
+def _with_a_teacher(folder):
+    run = Run(folder, repeats=45)  # so that its peak is at the end of the forward pass
+    teacher = nn.parallel.DistributedDataParallel(nn.Sequential(block(), block())).eval()
+    for _ in range(3):
+        loss = run.loss(1400)
+        with torch.no_grad():
+            teacher(torch.zeros(1, 6000, WIDTH, device="cuda"))
+        loss.backward()
+        run.optimizer.zero_grad()
+    return seqsync.torch.explain(teacher).batches.whole
+
+
+@pytest.mark.thorough
+def test_a_small_teacher_takes_turns_at_the_peak_of_a_long_student(gpus, tmp_path):
+    assert gpus(_with_a_teacher, tmp_path, env=GPU) == [0, 0]
 
 
 def _on_a_full_gpu(folder):

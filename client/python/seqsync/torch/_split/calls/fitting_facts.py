@@ -60,7 +60,7 @@ def kind_of_call(model: WatchedModel, module: nn.Module) -> object:
         return None
     trainable = bytes([p.requires_grad for p in tree.parameters(module)])
     if not model.run.is_auto:  # Small calls leave a wide margin, and each kind costs a measurement.
-        return module.training, trainable
+        return model.line, module.training, trainable
     return model.line, position_of_call(model), module.training, trainable
 
 
@@ -193,7 +193,7 @@ def _may_have_small_calls(model: WatchedModel) -> bool:
 
 def _over_small(model: WatchedModel, nearest: Nearest, samples: int, can_defer: bool) -> WholeNeed:
     """Returns the activations of a whole call, over the most that a small one may have."""
-    if not (nearest.demand and _may_have_small_calls(model)):
+    if not (nearest.demand and _may_have_small_calls(model)) or model.run.threshold() is not None:
         return WholeNeed()
     fixed = nearest.demand.fixed_bytes
     activations = [x - fixed for x in _need_of_whole(nearest, samples, can_defer)]
@@ -345,16 +345,27 @@ def _room_without_gradients(
     )
 
 
+def _as_small_call(model: WatchedModel, device: torch.device) -> float:
+    """Returns the bytes that a small training call may take now, without any turn."""
+    small = for_small_call(model)
+    if not small:
+        return -math.inf
+    models = watched.models()
+    fixed = max((x.fixed_bytes for x in _training_demands()), default=0)
+    of_turn = max(x.short_calls.step_bytes for x in models) - fixed
+    has_long_turns = of_turn > fitting.SMALL * room.size_of_gpu(device)
+    if has_long_turns and any(map(position_of_call, models)):
+        return -math.inf  # A teacher would add to the peak of its student.
+    return fixed + small
+
+
 def _below_training_peak(model: WatchedModel, device: torch.device) -> float:
     """Returns the bytes that a call may take now, and still stay below the peak of training."""
     models = watched.models()
     if device.type == "cuda":
         peak = max(x.short_calls.training_peak for x in models)
         below = peak - room.allocator_bytes(device, "allocated")
-        if small := for_small_call(model):  # Training may take as much, without any turn.
-            fixed = max((x.fixed_bytes for x in _training_demands()), default=0)
-            return max(below, fixed + small)
-        return below
+        return max(below, _as_small_call(model, device))
     are_saved = any(map(position_of_call, models))  # as when a teacher follows its student
     rooms = [0.0]
     for turn in _training_demands():

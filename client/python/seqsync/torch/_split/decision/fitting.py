@@ -6,7 +6,7 @@ all predictions are upper bounds.
 
 Note [Small calls]
 Under a number, a call is short only beside a longer one. A run that begins with short batches would
-so give each of them a turn, which costs many times their own time. The calls of a step therefore
+give each of them a turn, which costs many times their own time. The calls of a step therefore
 also run whole if their activations need at most 1/16 of the GPU. That leaves the peak of a job as
 it is, unless even its longest turn needs less.
 
@@ -61,7 +61,7 @@ class GpuUse(NamedTuple):
     size: float
     free: float
     allocated: float  # by the job
-    for_step: float  # that a step in turns adds to that, with its gradients
+    for_step: float  # the activations and gradients of the largest step in turns
     calls: int = 1  # before one backward pass
 
     @property
@@ -69,7 +69,7 @@ class GpuUse(NamedTuple):
         """Has the most activations of a small call, or 0. See Note [Small calls]."""
         of_step = SMALL * self.size
         is_full = self.allocated + self.for_step > USABLE * self.size
-        is_taken = self.for_step + 2 * of_step > self.free
+        is_taken = self.for_step + 2 * of_step > self.free  # twice, as a margin for gaps
         return 0 if is_full or is_taken else of_step / self.calls
 
 

@@ -1,7 +1,7 @@
 """Learns from the turns of a module what its whole calls would need.
 
 `over_share` compares a call with a rank's share of a turn. That depends on sizes alone, and not on
-free memory. So a run repeats, and the peak never rises. A resumed run begins again without any
+free memory. So a run repeats, and that rule never raises the peak. A resumed run begins without any
 share, and so needs no more memory than the first.
 """
 
