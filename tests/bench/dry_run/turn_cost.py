@@ -37,6 +37,7 @@ class Case(NamedTuple):
     group: int  # the ranks that split a sample
     over_ulysses: dict[str, TimeTarget]  # by host
     calls: Target | None = None  # of a turn, over those of a plain call
+    waits: Target = Target(None, reached=4.5)  # for results that the GPU has long computed
     has_fsdp: bool = True  # or else a LoRA under DDP
     has_checkpoints: bool = True
 
@@ -48,7 +49,7 @@ CASES = {
         10 * K,
         2,
         {"slow": TimeTarget(1.10)},
-        Target(2.3, reached=4.73),
+        Target(2.3, reached=3.19),
         has_checkpoints=False,
     ),
     "cost-fsdp": Case(
@@ -57,7 +58,7 @@ CASES = {
         32 * K,
         8,
         {"slow": TimeTarget(1.05)},
-        Target(2.3, reached=4.41),
+        Target(2.3, reached=2.97),
     ),
     "cost-lora": Case(
         "Llama 8B, LoRA, DDP, 32k over 8",
@@ -65,7 +66,7 @@ CASES = {
         32 * K,
         8,
         {"fast": TimeTarget(1.10)},
-        Target(3, reached=8.74),
+        Target(3, reached=4.31),
         has_fsdp=False,
     ),
     "cost-wan": Case("Wan 1.3B, FSDP2, 32k over 4", workloads.SMALL_WAN, 32 * K, 4, {}),
@@ -135,6 +136,8 @@ def _quietest(recordings: list[Recording]) -> list[list[Operation]]:
     by_kinds = collections.defaultdict(list)
     for by_rank in zip(*(each.steps for each in recordings), strict=True):
         by_kinds[tuple(x.cost.kind for step in by_rank for x in step)].append(by_rank)
+    if len(by_kinds) > 1:
+        print(f"The {TIMED_STEPS} timed steps differ in their launches, so fewer are compared.")
     alike = max(by_kinds.values(), key=len)
     return [
         [
@@ -208,6 +211,8 @@ def _rows(name: str, case: Case, details: dict[str, dict[str, float]]) -> Iterat
     # Otherwise a sample has run whole, or a pass has been repeated, and the estimate is wrong.
     calls = [details[side]["calls of attention"] for side in SIDES]
     yield exact_row(f"{name}: calls of attention that a side lacks", max(calls) - min(calls), "", 0)
+    waits = details["seqsync"]["waits of the host"]
+    yield exact_row(f"{name}: waits of the host in a turn", waits, "", case.waits)
     for side, whose in ("Ulysses", "Ulysses'"), ("seqsync", "a turn's"):
         target = case.calls if side == "seqsync" else None
         yield ratio(f"{whose} Python calls over plain", "Python calls", side, "plain", target)

@@ -17,6 +17,7 @@ from support.gpus import join
 from support.split.jobs import WIDTH, Job
 from support.split.variable import set_variable
 from support.tiny_models import tiny
+from support.versions import needs, needs_fsdp
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -147,6 +148,7 @@ class Wide(Model):
             layer.scaling = {"default": 1.0}
 
 
+@needs("torch", "2.5", "plain dicts in modules, which are compared in fewer calls")
 def test_calls_for_each_further_module(launch):
     def main():
         os.environ["SEQSYNC_SPLIT_ABOVE"] = "100"
@@ -167,6 +169,7 @@ class CountedTable(dict):
         return super().values()
 
 
+@needs_fsdp
 def test_the_reads_of_a_table_of_weights_do_not_grow_with_the_depth(launch):
     def reads_in_a_step(job, depth):
         def make():

@@ -118,7 +118,7 @@ class Readings:
 
     def uploaded(self, values: Tensor, device: torch.device) -> Tensor:
         """Returns the host's `values` on a GPU, without a wait, and keeps them as its copy."""
-        x = upload(values.clone(), device)  # which `values` itself would keep alive
+        x = upload(values.clone(), device)  # `upload` caches its result on its argument.
         self.note_copy(x, values)
         return x
 

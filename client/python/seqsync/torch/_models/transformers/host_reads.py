@@ -88,9 +88,8 @@ def _counts_positions_up(model: nn.Module | None) -> bool:
         frame = frame.f_back
     if frame is None or frame.f_code is not forward.__code__:
         return False
-    return not script_code.in_functions(
-        model.forward, type(model).forward
-    )  # A patch may pass some.
+    # A patched `forward` may pass its own positions.
+    return not script_code.in_functions(model.forward, type(model).forward)
 
 
 def _assumed_consecutive(call: SplitCall, positions: Tensor) -> Tensor:
