@@ -1,4 +1,4 @@
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 4.4)
 project(seqsync VERSION 0.10.0 LANGUAGES C)
 
 # This command comes only with the Python package, and so does its manual page.
@@ -12,8 +12,11 @@ if(SEQSYNC_WHEEL_FROM)
     return()
 endif()
 
-if(CMAKE_C_COMPILER_ID STREQUAL GNU AND CMAKE_C_COMPILER_VERSION VERSION_LESS 11)
-    message(FATAL_ERROR "seqsync needs GCC 11 or later, or Clang, but CC is GCC ${CMAKE_C_COMPILER_VERSION}")
+set(oldest_GNU 16)
+set(oldest_Clang 22)
+if(CMAKE_C_COMPILER_VERSION VERSION_LESS "${oldest_${CMAKE_C_COMPILER_ID}}")
+    message(FATAL_ERROR "seqsync needs GCC ${oldest_GNU} or Clang ${oldest_Clang}, or a later one, but CC is "
+        "${CMAKE_C_COMPILER_ID} ${CMAKE_C_COMPILER_VERSION}; docs/guide/install.md says how to get GCC")
 endif()
 
 list(APPEND CMAKE_MODULE_PATH "${CMAKE_SOURCE_DIR}/deploy/cmake")

@@ -19,9 +19,13 @@ jobs:
     env:
       UV_CACHE_DIR: .cache/uv # on the mount of the environment, so that uv links instead of copying
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git
+      - run: apt-get update && apt-get install -y --no-install-recommends bzip2 ca-certificates git
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: deploy/install-toolchain
       - run: deploy/test newest
       - if: failure()
         uses: actions/upload-artifact@v4

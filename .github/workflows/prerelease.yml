@@ -39,6 +39,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - run: deploy/install-toolchain
       - run: deploy/test ${{ matrix.parts }}
       - if: failure()
         uses: actions/upload-artifact@v4

@@ -30,11 +30,15 @@ jobs:
       image: debian:12
       options: --privileged --init # for network namespaces
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git
+      - run: apt-get update && apt-get install -y --no-install-recommends bzip2 ca-certificates git
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the tests build earlier releases
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: deploy/install-toolchain
       - run: .ci/run ${{ matrix.parts }}
       - if: failure()
         uses: actions/upload-artifact@v4
@@ -55,7 +59,11 @@ jobs:
     env:
       DEBIAN_FRONTEND: noninteractive
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates python3-venv
+      - run: apt-get update && apt-get install -y --no-install-recommends bzip2 ca-certificates python3-venv
       - run: rm -r /var/lib/apt/lists/*
       - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: deploy/install-toolchain
       - run: tests/package/readme.sh

@@ -33,7 +33,7 @@ typedef uint16_t u16h __attribute__((vector_size(VECTOR_BYTES / 2)));
 #define VECTOR_LANES_32 (VECTOR_BYTES / 4)
 #define VECTOR_LANES_64 (VECTOR_BYTES / 8)
 
-/* Two halves in one register. GCC has __builtin_shufflevector only since version 12. */
+/* Two halves in one register. With __builtin_shufflevector, GCC emits more moves. */
 INLINE i32v join_i32h(i32h low, i32h high)
 {
 #if VECTOR_BYTES == 64 && defined(__AVX512F__)

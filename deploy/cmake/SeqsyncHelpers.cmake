@@ -3,7 +3,7 @@ option(SEQSYNC_TESTS "Build tests, fuzz targets and benchmarks" ON)
 option(SEQSYNC_WERROR "Treat warnings as errors (CI)" OFF)
 set(SEQSYNC_SANITIZE "" CACHE STRING "Sanitizers for everything, e.g. address,undefined or thread")
 
-set(CMAKE_C_STANDARD 11)
+set(CMAKE_C_STANDARD 23)
 set(CMAKE_C_STANDARD_REQUIRED ON)
 set(CMAKE_C_EXTENSIONS OFF)
 set(CMAKE_C_VISIBILITY_PRESET hidden)

@@ -82,7 +82,7 @@ if(missing_apt)
         "On Fedora, or on RHEL 9 with the EPEL and CRB repositories:\n"
         "  sudo dnf install ${missing_dnf}\n"
         "Without root, the Python package can be built with libraries from conda-forge:\n"
-        "  micromamba create -p ~/seqsync-deps -c conda-forge gcc pkg-config protobuf-c libuv zeromq openssl "
+        "  micromamba create -p ~/seqsync-deps -c conda-forge 'gcc>=16' pkg-config protobuf-c libuv zeromq openssl "
         "jansson xxhash 'openblas=*=pthreads*'\n"
         "  micromamba run -p ~/seqsync-deps pip install CLONE_OR_URL\n"
         "A wheel needs none of them; see docs/guide/install.md.")

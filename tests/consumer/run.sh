@@ -58,7 +58,7 @@ check_program() {
 
 export PKG_CONFIG_PATH=$lib/pkgconfig
 read -ra words < <(pkg-config --cflags --libs seqsync seqsync-attention)
-"$compiler" -std=c11 -Wall -Wextra -Wpedantic -Werror "${flags[@]}" "$here/consumer.c" "${words[@]}" \
+"$compiler" -std=c23 -Wall -Wextra -Wpedantic -Werror "${flags[@]}" "$here/consumer.c" "${words[@]}" \
     -o "$work/by_pkg_config"
 check_program "$work/by_pkg_config"
 [ "$(pkg-config --modversion seqsync)" = "$(head -n 1 "$work/said" | cut -d' ' -f1)" ] || fail "the version of seqsync.pc"

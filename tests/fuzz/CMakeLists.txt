@@ -3,7 +3,7 @@ set(SEQSYNC_FUZZ_FLAGS -fsanitize=fuzzer-no-link,address,undefined -fno-sanitize
     -fno-omit-frame-pointer -g)
 
 if(SEQSYNC_FUZZ AND NOT CMAKE_C_COMPILER_ID MATCHES Clang)
-    message(FATAL_ERROR "SEQSYNC_FUZZ needs clang: cmake -DCMAKE_C_COMPILER=clang -DSEQSYNC_FUZZ=ON")
+    message(FATAL_ERROR "SEQSYNC_FUZZ needs clang: cmake -DCMAKE_C_COMPILER=clang-22 -DSEQSYNC_FUZZ=ON")
 endif()
 
 add_custom_target(fuzz_targets)

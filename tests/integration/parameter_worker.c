@@ -194,7 +194,8 @@ int main(int argc, char **argv)
     ranks = seqsync_session_world_size(session);
     for (uint32_t b = bucket_count; b-- > 0;) {
         values[b] = next;
-        next += (bucket_bytes(b) + sizeof(float) - 1) / sizeof(float);
+        const size_t floats = (bucket_bytes(b) + sizeof(float) - 1) / sizeof(float);
+        next += floats;
     }
     if (strstr(scenario, "every-root") != NULL) {
         every_root();

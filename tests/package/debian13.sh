@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs readme.sh on the files of this checkout in a new Debian 13, as root without sudo or apt's lists.
-# Needs root and the machine's Debian mirror.
+# Needs root, micromamba and the machine's Debian mirror.
 set -euo pipefail
 umask 022
 
@@ -24,6 +24,9 @@ git ls-files -z | tar --null --files-from - --create | tar --directory "$root/sr
 
 in_root apt-get -qq -o Acquire::Retries=3 update
 in_root apt-get -qq -o Acquire::Retries=3 install --no-install-recommends ca-certificates python3-venv
+
+install "$(command -v micromamba)" "$root/usr/local/bin"
+in_root /src/deploy/install-toolchain
 
 # Installing the packages of deploy/test would take minutes, so apt only resolves them.
 echo 'APT::Get::Simulate "true";' >"$root/simulate.conf"

@@ -252,6 +252,7 @@ int checkpoint_refuse_format(struct checkpoint *checkpoint, uint64_t format)
 int checkpoint_bytes_read(struct checkpoint *checkpoint, FILE *file, void *ret, size_t size)
 {
     errno = 0;
+    /* NOLINTNEXTLINE(clang-analyzer-unix.Stream): no caller reads on after a failure */
     if (size == 0 || fread(ret, 1, size, file) == size) {
         return 0;
     }

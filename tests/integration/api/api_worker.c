@@ -17,7 +17,6 @@ void die(const char *format, ...)
     va_list args;
 
     va_start(args, format);
-    /* NOLINTNEXTLINE(clang-analyzer-valist.Uninitialized): a false report of clang-tidy 14 */
     (void)vsnprintf(text, sizeof(text), format, args);
     va_end(args);
     printf("failed: %s\n", text);

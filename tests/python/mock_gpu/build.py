@@ -45,7 +45,7 @@ def compiler_flags():
     # Of these wheels, only Triton's has the folder crt/, which CUDA's headers include.
     headers += [torch.parent / "triton/backends/nvidia/include", torch / "include"]
     release = tuple(map(int, importlib.metadata.version("torch").split(".")[:2]))
-    standard = "-std=c++20" if release >= (2, 10) else "-std=c++17"
+    standard = "-std=c++23" if release >= (2, 10) else "-std=c++17"
     abi = f"-D_GLIBCXX_USE_CXX11_ABI={int(release >= (2, 7))}"
     return [standard, abi, *(f"-isystem{folder}" for folder in headers)]
 
