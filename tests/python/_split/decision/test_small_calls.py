@@ -105,12 +105,12 @@ def _with_a_teacher(folder):
             teacher(torch.zeros(1, 6000, WIDTH, device="cuda"))
         loss.backward()
         run.optimizer.zero_grad()
-    return seqsync.torch.explain(teacher).batches.whole
+    return seqsync.torch.explain(teacher).batches.split
 
 
 @pytest.mark.thorough
 def test_a_small_teacher_takes_turns_at_the_peak_of_a_long_student(gpus, tmp_path):
-    assert gpus(_with_a_teacher, tmp_path, env=GPU) == [0, 0]
+    assert gpus(_with_a_teacher, tmp_path, env=GPU) == [3 * 2] * 2  # all batches of both ranks
 
 
 def _on_a_full_gpu(folder):
