@@ -322,7 +322,7 @@ class Launch
         if (!has_values)
             clear_results();
         if (op.in_python) {
-            call_python(has_values);
+            call_python(*op.in_python, has_values);
             return add_noise(has_values);
         }
         if (!has_values)
@@ -426,7 +426,7 @@ class Launch
         return on_host;
     }
 
-    void call_python(bool has_values)
+    void call_python(const c10::OperatorHandle &in_python, bool has_values)
     {
         Stack on_host = arguments_for_cpu();
         c10::List<std::optional<Tensor>> views;
@@ -435,7 +435,7 @@ class Launch
             views.push_back(exists ? std::optional(host_view(result.toTensor())) : std::nullopt);
         }
         on_host.insert(on_host.end(), {views, (int64_t)seed, has_values});
-        op.in_python->redispatchBoxed(c10::DispatchKeySet(DispatchKey::CPU), &on_host);
+        in_python.redispatchBoxed(c10::DispatchKeySet(DispatchKey::CPU), &on_host);
     }
 
     void write_back(const Operand &x)
