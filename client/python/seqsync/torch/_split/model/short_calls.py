@@ -36,7 +36,7 @@ class ShortCalls:
         self.reasons: set[Reason] = set()  # for the routes of its predicted training calls
         self.has_needed_turn = False  # for memory or balance, and not only to be measured
         self.training_peak = 0  # of the allocator of its GPU, in bytes
-        self.step_bytes = 0  # the most that such a peak was above the memory after its step
+        self.step_bytes = 0  # the most that a step in turns has freed again after its peak
         self.awaiting = AwaitingCalls()  # that have run whole
         self.ahead = Ahead()
         self._limits: dict[tuple[nn.Module, bool], Limits] = {}  # with and without gradients

@@ -63,9 +63,8 @@ class TrainedWeights:
         leaves = [p for p in self.leaves() if p.requires_grad and p.device == device]
         missing = [p for p, grad in zip(leaves, gradients_of(leaves), strict=True) if grad is None]
         missing = [p for p in missing if not owners.is_partitioned(p)]  # ZeRO-3 keeps its buffers
-        return sum(
-            [p.nbytes if type(p) is nn.Parameter else local_tensor(p).nbytes for p in missing]
-        )
+        plain = [p if type(p) is nn.Parameter else local_tensor(p) for p in missing]
+        return sum([x.nbytes for x in plain])
 
     def find_hooks(self) -> None:
         """Notes the weights that have hooks of the script. ZeRO takes their gradients away."""

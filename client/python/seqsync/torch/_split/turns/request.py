@@ -124,7 +124,7 @@ class CallDetails(NamedTuple):
     only_measures: bool  # The call begins again after a forward pass.
     own_writes: OwnWrites | None  # This is None without gradients, or with sharded weights.
     learning: Learning | None
-    may_allocate: bool  # unless earlier turns have shown no use of `torch.empty`
+    may_allocate: bool  # It is False if earlier turns have not called `torch.empty`.
     changing: set[str] | None  # see `SavedState`
     cache: LargeCache  # likewise
     fsdp1_call: Fsdp1Call | None
