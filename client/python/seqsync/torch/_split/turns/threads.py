@@ -116,6 +116,14 @@ class Surroundings:
         repeated._modes = _without_counters(self._modes)
         return repeated
 
+    def for_other_process(self) -> Surroundings:
+        """Returns these without the objects of this process, so that they can be pickled."""
+        portable = copy.copy(self)
+        portable._modes = compat.ActiveModes([], [])
+        portable._saving_hooks = None
+        del portable._variables
+        return portable
+
     def run_unobserved(self, function: Callable[[], T]) -> T:
         """Calls `function` like `run`, but without the script's hooks on saved tensors.
 
@@ -134,13 +142,13 @@ class Surroundings:
         try:
             if not is_worker():
                 return function()
-            with self._entered():
+            with self.entered():
                 return self._variables.copy().run(function)
         finally:
             torch.clear_autocast_cache()
 
     @contextlib.contextmanager
-    def _entered(self) -> Iterator[None]:
+    def entered(self) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
             for kind, dtype in self._autocast.items():
                 stack.enter_context(torch.autocast(kind, dtype, cache_enabled=self._caches))
