@@ -14,6 +14,11 @@ def order_launches() -> None:
     os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
 
 
+def survive_lost_ranks() -> None:
+    """Has PyTorch only abort a communicator after an error of NCCL, and not the whole process."""
+    os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "2")
+
+
 def listen_on_loopback() -> None:
     """Keeps NCCL's sockets within this host, for every communicator of the process."""
     os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")

@@ -19,7 +19,7 @@ import sys
 import threading
 import weakref
 import zlib
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
 
@@ -107,10 +107,15 @@ class Unchanged(NamedTuple):
 
 
 class OperandLog:
-    """The operators of one pass. That of a backward pass gets the log of its `forward` pass."""
+    """The operators of one pass. That of a backward pass gets the log of its `forward` pass.
 
-    def __init__(self, forward: OperandLog | None = None) -> None:
+    Weights usually need no entry. If only those with the ids `compared` are known to be equal on
+    all ranks, the others get a checksum.
+    """
+
+    def __init__(self, forward: OperandLog | None = None, compared: Set[int] | None = None) -> None:
         self._forward = forward
+        self._compared = compared
         self.entries: list[LoggedOperator] = []
         self.summaries: list[Tensor | StartedChecksum | Unchanged] = []  # a tensor for floats
         self.values: list[np.ndarray | int] = []  # the same on the host, once it has been checked
@@ -273,6 +278,8 @@ class OperandLog:
                 self._describe_tensor(x, entry)
             elif kind is nn.Parameter:
                 self.weights.add(id(x))
+                if self._compared is not None and id(x) not in self._compared:
+                    self._describe_weight(x, entry)
             elif kind in _NUMBERS or (kind is str and is_constant(x)):
                 entry.numbers.append(x)
             elif kind is tuple or kind is list:
@@ -292,6 +299,8 @@ class OperandLog:
             return
         if isinstance(base := compat.base_of(x), nn.Parameter):  # weights.py compares those
             self.weights.add(id(base))
+            if self._compared is not None and id(base) not in self._compared:
+                self._describe_weight(x, entry)
             return
         self.plain.add(id(base))
         key = x.storage_offset(), x.shape, x.stride(), x.dtype, compat.write_count(x)
@@ -303,6 +312,11 @@ class OperandLog:
             self.has_16_bits |= x.is_floating_point() and x.itemsize == 2
         entry.numbers.append(tuple(x.shape))
         entry.tensors.append(positions[key])
+
+    def _describe_weight(self, p: Tensor, entry: LoggedOperator) -> None:
+        entry.tensors.append(len(self.summaries))
+        self.skipped_axes.append(())
+        self.summaries.append(compat.unrecorded(start_checksum)(p))
 
     def _unchanged(self, x: Tensor, key: Hashable) -> Unchanged | None:
         forward = self._forward

@@ -339,6 +339,15 @@ def _new_backend(
         return compat.nccl_group(store, rank, size, timeout, device)
 
 
+def abort_all() -> None:
+    """Ends NCCL's kernels that wait for a dead rank, so that this process can go on alone."""
+    for links in filter(None, list(_open.values())):
+        links.watch.abandon()
+    for key in [key for key in list(_backends) if key[0] == "cuda"]:
+        _inherited.append(backend := _backends.pop(key))
+        compat.abort(backend)
+
+
 def _shut_down() -> None:
     """At exit. All ranks close their communicators in the order in which they have opened them."""
     if all(each.watch.has_finished for each in _open.values() if each):

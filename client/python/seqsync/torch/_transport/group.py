@@ -69,6 +69,14 @@ class Group:
         wide = x if x.dtype == torch.float64 else x.float()
         return (self.sum(wide) / self.size).to(x.dtype)
 
+    def sum_on(self, rank: int, x: Tensor) -> Tensor | None:
+        """The sum over the ranks, which only `rank` gets. It has no gradient."""
+        if x.is_complex():
+            total = self.sum_on(rank, torch.view_as_real(x.resolve_conj()))
+            return None if total is None else torch.view_as_complex(total)
+        total = self.transport.reduce(x if x.dtype == torch.float64 else x.float(), rank)
+        return total.to(x.dtype) if self.rank == rank else None
+
     def numbers(self, *values: int) -> list[list[int]]:
         """The `values` of every rank."""
         mine = torch.tensor([values], dtype=torch.int64, device="cpu")

@@ -159,6 +159,11 @@ class Watch:
                 return False
         return True
 
+    def abandon(self) -> None:
+        """Stops watching, since the communicators are aborted. Later collectives raise."""
+        self.failure = self.failure or Error("the communicators are aborted", "WORKER_LOST")
+        self._stop.set()
+
     def _close(self, is_orderly: bool) -> None:
         """At exit. The host may be ahead of its device, whose collectives other ranks need."""
         has_waited = all(each.end[0] == each.started for each in self._progress.values())

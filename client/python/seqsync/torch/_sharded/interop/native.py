@@ -54,9 +54,12 @@ def _run_eagerly(
             "the Python function that calls it a rule with seqsync.torch.register_rule",
             key=place,
         )
-    # A launch of Triton may have options that each rank has tuned for itself.
-    if name != _extensions.TRITON and (log := operand_log.current()):
-        log.add(name, (*args, *kwargs.values()))
+    if log := operand_log.current():
+        values = [*args, *kwargs.values()]
+        if name == _extensions.TRITON:  # Its integers may be options that each rank has tuned.
+            values = [x for x in values if isinstance(x, float)]
+        if values:
+            log.add(name, values)
     # `run_whole` finds writes by checksums. These wait for the GPU, and miss those to an export.
     if is_bypassed() or name in (_extensions.TRITON, "_to_dlpack"):
         for x in sharded:

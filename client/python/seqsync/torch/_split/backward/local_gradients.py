@@ -14,6 +14,7 @@ A script that begins to use them later gets an error, before its optimizer's nex
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import torch
@@ -109,31 +110,41 @@ class LocalGradients:
 
 @contextlib.contextmanager
 def summed_on_owner(
-    group: Group, is_owner: bool, find_weights: Callable[[], list[Tensor]]
+    group: Group, owner: int, find_weights: Callable[[], list[Tensor]]
 ) -> Iterator[None]:
-    """Surrounds the backward pass of a turn, whose gradients only its owner keeps. Collective."""
+    """Surrounds the backward pass of a turn, whose gradients only its `owner` keeps. Collective."""
     with parking.ParkedGradients(find_weights()):
         yield
         # The pass may have shown further weights, and also an activation with `requires_grad_()`.
-        _sum_on_owner(group, is_owner, [p for p in find_weights() if isinstance(p, nn.Parameter)])
+        _sum_on_owner(group, owner, [p for p in find_weights() if isinstance(p, nn.Parameter)])
 
 
-def _sum_on_owner(group: Group, is_owner: bool, weights: Sequence[Tensor]) -> None:
-    by_rank = group.objects([parking.has_dense_gradient(p) for p in weights])
-    reached = [p for p, *flags in zip(weights, *by_rank, strict=True) if any(flags)]
-    for bucket in _buckets(reached):
+def _sum_on_owner(group: Group, owner: int, weights: Sequence[Tensor]) -> None:
+    own = [None if x is None else x.is_sparse for x in map(parking.gradient_of, weights)]
+    are_sparse = [set(flags) - {None} for flags in zip(*group.objects(own), strict=True)]
+    pairs = list(zip(weights, are_sparse, strict=True))
+    for bucket in _buckets([p for p, flags in pairs if False in flags]):
         grads = list(map(_gradient_on_device, bucket))
-        _sum_in_place(group, grads)
+        _sum_in_place(group, owner, grads)
         for p, grad in zip(bucket, grads, strict=True):
-            parking.set_gradient(p, grad if is_owner else None)
+            parking.set_gradient(p, grad if group.rank == owner else None)
+    for p in (p for p, flags in pairs if flags == {True}):
+        total = _sum_of_sparse(group, parking.gradient_of(p))
+        parking.set_gradient(p, total.to(p.device) if group.rank == owner else None)
+
+
+def _sum_of_sparse(group: Group, grad: Tensor | None) -> Tensor:
+    parts = group.objects(None if grad is None else grad.cpu())
+    total: Tensor = functools.reduce(torch.add, [x for x in parts if x is not None])
+    return total
 
 
 def _gradient_on_device(p: Tensor) -> Tensor:
     grad = parking.gradient_of(p)
-    return torch.zeros_like(p) if grad is None else grad.to(p.device)
+    return torch.zeros_like(p) if grad is None else grad.to(p.device).to_dense()
 
 
-def _sum_in_place(group: Group, grads: Sequence[Tensor]) -> None:
+def _sum_in_place(group: Group, owner: int, grads: Sequence[Tensor]) -> None:
     """Sums a large gradient in blocks of rows, since a sum makes several copies in float32."""
     blocks = [
         block
@@ -141,9 +152,10 @@ def _sum_in_place(group: Group, grads: Sequence[Tensor]) -> None:
         for block in grad.chunk(1 + grad.numel() // _BUCKET_ELEMENTS)
     ]
     for bucket in _buckets(blocks):
-        total = group.mean(torch.cat([x.flatten() for x in bucket])) * group.size
-        for x, part in zip(bucket, total.split([x.numel() for x in bucket]), strict=True):
-            x.copy_(part.view(x.shape))
+        total = group.sum_on(owner, torch.cat([x.flatten() for x in bucket]))
+        if total is not None:
+            for x, part in zip(bucket, total.split([x.numel() for x in bucket]), strict=True):
+                x.copy_(part.view(x.shape))
 
 
 def _buckets(weights: Sequence[Tensor]) -> Iterator[list[Tensor]]:

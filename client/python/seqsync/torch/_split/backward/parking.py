@@ -51,11 +51,6 @@ def drop_gradients(weights: Iterable[Tensor]) -> None:
         set_gradient(p, None)
 
 
-def has_dense_gradient(p: Tensor) -> bool:
-    grad = gradient_of(p)
-    return grad is not None and grad.layout == torch.strided
-
-
 def _are_large(weights: Sequence[Tensor]) -> bool:
     return sum(p.nbytes for p in weights) > _KEPT_BYTES
 
@@ -64,18 +59,19 @@ class ParkedGradients:
     """Takes the gradients away from some weights for a block, and then adds the new ones to them.
 
     They stay the same tensors, since they may be views of a buffer that the script averages.
+    Large ones wait in host memory, unless the new ones fit into the `room` on their GPU.
     """
 
-    def __init__(self, weights: Sequence[Tensor]) -> None:
+    def __init__(self, weights: Sequence[Tensor], room: float = 0) -> None:
         self._parked: dict[int, tuple[Tensor, Tensor, torch.device]] = {}
-        weights = list(filter(has_dense_gradient, weights))
-        are_large = _are_large(weights)
+        weights = [p for p in weights if gradient_of(p) is not None]
+        are_large = _are_large(weights) and sum(p.nbytes for p in weights) > room
         for p in weights:
             grad = gradient_of(p)
             assert grad is not None
             set_gradient(p, None)
             self._parked[id(p)] = p, grad, grad.device
-            if are_large and compat.owns_storage(grad):
+            if are_large and not grad.is_sparse and compat.owns_storage(grad):
                 grad.data = grad.data.cpu()
 
     def __enter__(self) -> ParkedGradients:
@@ -88,6 +84,9 @@ class ParkedGradients:
     def restore(self, p: Tensor) -> None:
         if id(p) in self._parked:
             _, grad, device = self._parked.pop(id(p))
-            grad.data = grad.data.to(device)
+            if grad.device != device:
+                grad.data = grad.data.to(device)
             new = gradient_of(p)
-            set_gradient(p, grad if new is None else grad.add_(new))
+            if new is not None:
+                grad = new + grad if grad.is_sparse else grad.add_(new)
+            set_gradient(p, grad)

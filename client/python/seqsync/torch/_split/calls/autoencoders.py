@@ -49,6 +49,13 @@ def is_video_vae(module: nn.Module) -> bool:
     return any(isinstance(x, nn.Conv3d) for x in module.modules())
 
 
+def load_if_offloaded(vae: nn.Module) -> None:
+    """Runs the hook of `enable_model_cpu_offload` now, as `encode` and `decode` first would."""
+    hook: Any = vars(vae).get("_hf_hook")
+    if (type(hook).__module__, type(hook).__name__) == ("accelerate.hooks", "CpuOffload"):
+        hook.pre_forward(vae)
+
+
 def may_take_turns(vae: nn.Module, args: Args, kwargs: Kwargs) -> bool:
     """Returns whether a call has a clip on this rank's device, and seems to need no gradient."""
     inputs = _named(args, kwargs)
@@ -84,6 +91,7 @@ def offer(vae: nn.Module, part: nn.Module, method: Method, args: Args, kwargs: K
         return result
 
     def run_turn(**inputs: Any) -> object:
+        model: WatchedModel = vars(module)[MARK]  # It is a new one if helpers have got a copy.
         assert model.adapter
         clip = _describe(module, is_decoder, inputs)
         is_split = not model.adapter.suspended  # or it runs whole, beside the turns of others

@@ -36,6 +36,7 @@ from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.sending.packing import Packed
 from seqsync.torch._split.state import frozen
+from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.turns import request
 from seqsync.torch._split.turns.call import CallInTurns
 from seqsync.torch._split.turns.passes import Passes
@@ -325,14 +326,26 @@ class Beginning:
         heads: Sequence[nn.Linear] = ()
         # A rank that has had its turn may have to go along, with the shortest call.
         if whole and in_group[rank if rank in whole else whole[-1]].defers_logits:
-            heads = model.short_calls.limits(module, self._has_gradients).heads_in(module)
-            heads = heads or model.short_calls.limits(module, True).heads_in(module)
+            heads = heads_to_defer(model, module)
         may_fail = any(x.may_fail for x in summaries)
         return TurnPlan(owners, whole, heads, lengths, may_fail, any(x.is_tight for x in summaries))
 
     # Before the turns
 
-    def _save(self, inputs: Inputs, arguments: Packed, plan: TurnPlan) -> request.Request:
+    def save_for_helpers(
+        self, inputs: Inputs, arguments: Packed, plan: TurnPlan, reach: Reach
+    ) -> request.Request:
+        """Saves a call whose `reach` is known, and in which all ranks have the same weights."""
+        saved = self._save(inputs, arguments, plan, reach)
+        self._check_weights(saved)
+        self._check_state(saved, is_second_attempt=True)
+        for p in saved.weights.trainable:
+            self._model.weights.add(p)
+        return saved
+
+    def _save(
+        self, inputs: Inputs, arguments: Packed, plan: TurnPlan, refreshed: Reach | None = None
+    ) -> request.Request:
         model, module, step = self._model, self._module, self._step
         runtime = model.runtime_for(len(plan.sizes))
         self._state.rewind = model.failures.rewinder() if model.failures.can_restart() else None
@@ -354,6 +367,7 @@ class Beginning:
             cache=model.large_caches[module, len(plan.sizes)],
             fsdp1_call=model.reducer.fsdp1_call(),
             weight_hooks=weight_hooks.on_gradients(module) if model.reducer.communicates else [],
+            refreshed=refreshed,
         )
         # The request outlives the call, so `method` must not keep the script's arguments alive.
         original, positional = self._call.method, len(self._call.args)
@@ -410,6 +424,11 @@ class Beginning:
         if is_found:
             reason = reason or "on another rank, it reaches a queue or a variable of a thread"
             raise ObstacleError(Reason.UNSUPPORTED, reason)
+
+
+def heads_to_defer(model: WatchedModel, module: nn.Module) -> Sequence[nn.Linear]:
+    heads = model.short_calls.limits(module, torch.is_grad_enabled()).heads_in(module)
+    return heads or model.short_calls.limits(module, True).heads_in(module)
 
 
 def ranks_of_calls(

@@ -98,6 +98,10 @@ class Failures:
         self._model.adapter.reads.expects_absence = True  # of the owner, at the next call
         return True
 
+    def confirm(self) -> None:
+        """Ends a pass that may still be undone. No rank goes on while another may fail in it."""
+        self._model.runtime.group.numbers(0)
+
     def check_no_lost_batch(self) -> None:
         """Raises if the script trains on, although another rank's failure has cost it a batch."""
         lost, self.lost_batch = self.lost_batch, None

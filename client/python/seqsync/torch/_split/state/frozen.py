@@ -39,24 +39,13 @@ def _digests(named: Mapping[str, Tensor], device: torch.device, in_full: bool) -
 class FrozenWeights:
     """Finds the frozen weights in which the ranks differ at one call, and lends them for turns.
 
-    All ranks of the group must construct it together.
-
     Args:
         runtime: The runtime of the model.
-        unused: The ids of the weights that the call cannot reach.
-        lends_all: Whether the trainable weights may differ too.
-        reads_all: Whether to compare every element, and not only a sample.
         wait_for_threads: Lets a block swapper finish, whose memory holds another block until then.
     """
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        unused: set[int],
-        lends_all: bool,
-        reads_all: bool,
-        wait_for_threads: Callable[[], None],
-    ) -> None:
+    def __init__(self, runtime: Runtime, wait_for_threads: Callable[[], None]) -> None:
+        self._runtime = runtime
         self._group = runtime.group
         self._device = runtime.device
         self._wait_for_threads = wait_for_threads
@@ -64,6 +53,16 @@ class FrozenWeights:
         self._versions: list[int] = []  # for each rank, the first one that has its weights
         self._parked: list[Tensor] = []
         self._borrowed: int | None = None  # the version that is in place of this rank's
+
+    def compare(self, unused: set[int], lends_all: bool, reads_all: bool) -> None:
+        """Finds the weights that differ. Collective.
+
+        Args:
+            unused: The ids of the weights that the call cannot reach.
+            lends_all: Whether the trainable weights may differ too.
+            reads_all: Whether to compare every element, and not only a sample.
+        """
+        runtime = self._runtime
         named = weights.of_module(runtime.settings.module, runtime.parameters.by_name())
         used = {k: x for k, x in named.items() if id(x) not in unused}
         frozen = {

@@ -34,6 +34,7 @@ import queue
 import sys
 import threading
 import types
+import weakref
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Set
 from typing import Any
@@ -82,6 +83,8 @@ _QUEUES = (
     *(queue.Queue, queue.SimpleQueue),
     *(multiprocessing.queues.Queue, multiprocessing.queues.SimpleQueue),
 )
+_WEAK_REFERENCES = frozenset([weakref.ref, weakref.WeakMethod, *weakref.ProxyTypes])
+_NAMED_FUNCTIONS = types.FunctionType, types.BuiltinFunctionType
 _QUEUE_METHODS = "put", "put_nowait", "get_nowait", "qsize"
 _MACHINES = concurrent.futures.Executor, threading.Thread, torch.Stream, torch.cuda.Stream
 
@@ -89,11 +92,16 @@ _MACHINES = concurrent.futures.Executor, threading.Thread, torch.Stream, torch.c
 class Reach:
     """Collects the objects that `module` and the `others`, such as its arguments, refer to.
 
-    The containers at the paths `as_large` count as large at any size.
+    The containers at the paths `as_large` count as large at any size. A weak reference may lead to
+    a whole pipeline, so it is followed only for helpers, which would keep an old value behind it.
     """
 
     def __init__(
-        self, module: nn.Module, others: Iterable[object] = (), as_large: Collection[str] = ()
+        self,
+        module: nn.Module,
+        others: Iterable[object] = (),
+        as_large: Collection[str] = (),
+        follows_weak_references: bool = False,
     ) -> None:
         self.large: dict[str, Any] = {}  # the containers that are lent in chunks, by path
         self.places: dict[str, list[Place]] = {}  # at which each of those is, by its path
@@ -115,7 +123,9 @@ class Reach:
         self.hook_counts: dict[str, int] = {}  # by the path of their table
         self.without_hooks: dict[str, Any] = {}  # the other tables, by path
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
-        self._machines: list[object] = []  # objects that move weights in the background
+        self.machines: list[object] = []  # objects that move weights in the background
+        self.visited: list[tuple[str, object]] = []  # each function, and the class of other objects
+        self._follows_weak_references = follows_weak_references
         self._unentered_weights: dict[str, Tensor] = {}  # by the path of their attributes
         self._seen: set[int] = set()
         self._seen_modules: set[int] = set()  # the ids of their attributes
@@ -267,14 +277,14 @@ class Reach:
 
     def wait_for_threads(self) -> None:
         """Waits for the work that the model has given to its thread pools."""
-        values = [x for machine in self._machines for x in list(vars(machine).values())]
+        values = [x for machine in self.machines for x in list(vars(machine).values())]
         values += [x for each in values for _, x in _items(each)]
         futures = [x for x in values if isinstance(x, concurrent.futures.Future)]
         concurrent.futures.wait(futures, _WAIT_SECONDS)
 
     def resting_weights(self) -> dict[str, Tensor]:
         """Returns the weights that only the model's own code would write to during a pass."""
-        if self._machines or len({p.device for p in self.weights.values()}) > 1:  # it swaps blocks
+        if self.machines or len({p.device for p in self.weights.values()}) > 1:  # it swaps blocks
             return {}
         plain = {path: p for path, p in self.weights.items() if type(p) is nn.Parameter}
         return {path: p for path, p in plain.items() if not fsdp1.is_managed(p)}
@@ -397,6 +407,9 @@ class Reach:
 
     def _visit(self, path: str, x: Any, depth: int) -> None:
         kind: Any = type(x)
+        if kind in _WEAK_REFERENCES and self._follows_weak_references:
+            self._pending.append((path, referent_of(x), depth))
+            return
         if id(x) in self._seen:
             return
         if issubclass(kind, nn.Module):
@@ -417,6 +430,7 @@ class Reach:
     def _enter(self, path: str, x: Any, depth: int) -> None:
         kind: Any = type(x)
         self._seen.add(id(x))
+        self.visited.append((path, x if kind in _NAMED_FUNCTIONS else kind))
         if depth <= _OUTLET_DEPTH_MAX:
             self.outlet = self.outlet or _describe_outlet(path, x)
         if issubclass(kind, _QUEUES):
@@ -447,7 +461,7 @@ class Reach:
 
     def _add_object(self, path: str, x: object, depth: int) -> None:
         if any(isinstance(value, _MACHINES) for value in list(vars(x).values())):
-            self._machines.append(x)  # it follows what this rank has in its memory
+            self.machines.append(x)  # it follows what this rank has in its memory
             return
         package = _packages.package_of(type(x).__module__)
         if package in _packages.PROCESS_OBJECTS:  # such as Lightning's trainer
@@ -540,6 +554,14 @@ class Reach:
         values = Names(table.owner, new).read()
         methods = {name: _method_of(x) or x for name, x in values.items()}
         self._add_table(path, table, methods, 0)
+
+
+def referent_of(weak: Any) -> Any:
+    """Returns the object behind a weak reference or a proxy, or None if that has been freed."""
+    try:
+        return weak.__repr__.__self__ if type(weak) in weakref.ProxyTypes else weak()
+    except ReferenceError:
+        return None
 
 
 def used_by_thread(path: str) -> str:

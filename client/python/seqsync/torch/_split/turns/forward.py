@@ -21,7 +21,6 @@ from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import refuse, with_options
 from seqsync.torch._sharded.interop import new_memory
 from seqsync.torch._sharded.operand_check import Operands
-from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._split.backward import gradients
 from seqsync.torch._split.backward.gradients import Grads, Outputs
@@ -63,7 +62,7 @@ class ForwardPass:
         self._turn = turn
         self._model = turn.model
         self._request = turn.request
-        self._log = OperandLog()
+        self._log = turn.request.new_log()
 
     def run(
         self, surroundings: Callable[[Callable[[], Any]], Any] | None = None

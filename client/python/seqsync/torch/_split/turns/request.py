@@ -26,6 +26,7 @@ from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._sharded.interop import new_memory
+from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._sharded.unseen_writes import UnseenWrites
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
 from seqsync.torch._split.backward.gradients import with_flags
@@ -129,6 +130,7 @@ class CallDetails(NamedTuple):
     cache: LargeCache  # likewise
     fsdp1_call: Fsdp1Call | None
     weight_hooks: Sequence[object]  # which run in the turns, and so need the owner's variables too
+    refreshed: Reach | None  # that of the call, if helpers have just got all weights in it
 
 
 class SearchHints(NamedTuple):
@@ -242,9 +244,9 @@ class Request:
         )
         # Ranks may validate different weights, as before DDP has given them those of rank 0.
         lends_all = not self.has_gradients
-        self.frozen = FrozenWeights(
-            runtime, self.weights.unused, lends_all, self.is_unknown, reach.wait_for_threads
-        )
+        self.frozen = FrozenWeights(runtime, reach.wait_for_threads)
+        if not options.refreshed:
+            self.frozen.compare(self.weights.unused, lends_all, reads_all=self.is_unknown)
         lent = self.state.to_lend(runtime.group, self.stream_device)
         self._streams = streams.get_states(self.stream_device)
         on_host = _for_planning(inputs, arguments.tensors, reach.modules)
@@ -264,7 +266,7 @@ class Request:
     def _search(self, others: Sequence[object]) -> tuple[Reach, SearchHints]:
         """Finds the state of the call, with the same large containers on all ranks. Collective."""
         group = self.runtime.group
-        reach = Reach(self.module, others)
+        reach = self.options.refreshed or Reach(self.module, others)
         # A use that these searches of names miss raises an error.
         uses = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
         own_writes = self.options.own_writes
@@ -284,14 +286,15 @@ class Request:
         names = group.objects({f"{x.__module__}:{x.__qualname__}" for x in reach.classes})
         classes = list(map(_class_named, sorted(set.union(*names) - set.intersection(*names))))
         others = [*others, *classes]
+        search = functools.partial(Reach, follows_weak_references=bool(self.options.refreshed))
         first = reach  # the later searches do not enter the containers that differ
         # The innermost come first, so that a dict of histories still sends only their tails.
         paths = snapshot.differing(group, reach.shapes)
         paths -= {x for x in paths if is_parent(x, paths)}
         if classes or paths - reach.large.keys():
-            reach = Reach(self.module, others, paths)
+            reach = search(self.module, others, paths)
         if outer := snapshot.differing(group, reach.shapes) - paths - reach.large.keys():
-            reach = Reach(self.module, others, paths | outer)
+            reach = search(self.module, others, paths | outer)
         reach.outlet = first.outlet
         reach.obstacle = first.obstacle
         return reach, hints
@@ -303,6 +306,11 @@ class Request:
         if self.has_gradients:
             return not offer.is_common
         return self.is_unknown and self.module.training
+
+    def new_log(self, forward: OperandLog | None = None) -> OperandLog:
+        """Returns the log for a pass. With helpers, it reads each weight that was not refreshed."""
+        reach = self.options.refreshed
+        return OperandLog(forward, set(map(id, reach.weights.values())) if reach else None)
 
     @property
     def is_derivative(self) -> bool:

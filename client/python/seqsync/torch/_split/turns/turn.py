@@ -204,7 +204,9 @@ class Turn:
                 stack.enter_context(writes.muted())
             if not self.is_own or is_discarded:
                 stack.enter_context(request.present.keeping_unsent_objects())
-            if is_forward and self.state.rewind:
+            if model.run.is_single and self.state.rewind:
+                stack.enter_context(writes.stopping_at_effects())
+            elif is_forward and self.state.rewind:
                 stack.enter_context(writes.stopping_at_files(not request.is_unknown))
             request.has_run |= self.is_own
 

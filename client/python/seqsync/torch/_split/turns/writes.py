@@ -20,7 +20,7 @@ import os
 import sys
 import tempfile
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +32,7 @@ from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
 from seqsync.torch._split import phases
 from seqsync.torch._split.decision.reasons import Reason, Why
+from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.waiting.obstacles import StoppedTurn
 
 _COMPILERS = "torch._dynamo", "torch._functorch", "torch._inductor", "torch.utils.cpp_ext", "triton"
@@ -77,29 +78,69 @@ def muted() -> Iterator[None]:
                 _patches.standard_output(original)
 
 
-def stopping_at_files(only_appends: bool) -> contextlib.AbstractContextManager[None]:
+def stopping_at_files(
+    only_appends: bool, passes: Sequence[Phase] = (Phase.FORWARD,)
+) -> contextlib.AbstractContextManager[None]:
     """Returns a block in which a pass stops before it opens a file for writing."""
     private_names.SAVES.check()
 
     def open_file(original: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if not isinstance(file, int) and file != os.devnull and set(mode) & set("wax+"):
-            _stop(only_appends, mode, None if "a" in mode else file)
+            _stop(only_appends, passes, mode, None if "a" in mode else file)
         return original(file, mode, *args, **kwargs)
 
-    save = calling_first(lambda: _stop(only_appends, "w"))
+    save = calling_first(lambda: _stop(only_appends, passes, "w"))
     return _patches.file_writes.wrapped(open_file, open_file, save, save)
 
 
-def _stop(only_appends: bool, mode: str, file: Any = None) -> None:
+@contextlib.contextmanager
+def stopping_at_effects() -> Iterator[None]:
+    """Returns a block in which either pass stops before it has an effect outside its process.
+
+    A helper has none of the script's connections, so such a call would fail there and run again.
+    """
+
+    def stop_first(original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if phases.of_thread(*phases.PASSES) and _may_change_something(original, args):
+            target = args[0] if args and isinstance(args[0], str | os.PathLike) else None
+            if not (_is_for_seqsync() or _is_for_a_cache(target)):
+                line = with_script_line(source_line())
+                text = f"{line} calls {original.__name__}, and would do so in each process"
+                stop(text, phases.PASSES)
+        return original(*args, **kwargs)
+
+    with stopping_at_files(False, phases.PASSES), _patches.outside_effects.wrapped(stop_first):
+        yield
+
+
+def _may_change_something(function: Any, args: tuple[Any, ...]) -> bool:
+    if function.__name__ == "open":
+        return len(args) < 2 or bool(args[1] & (os.O_WRONLY | os.O_RDWR))
+    return function.__name__ != "mkdir" or not (args and os.path.isdir(args[0]))
+
+
+def _is_for_seqsync() -> bool:
+    """Returns whether seqsync itself has called the patched function, as for its store."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    names = (str(frame.f_globals.get("__name__")) for frame in frames)
+    passing = __name__, "seqsync._patching"
+    for name in (x for x in names if x not in passing):
+        if name == "__main__" or _packages.package_of(name) not in sys.stdlib_module_names:
+            return name.startswith(("seqsync._launching.", "seqsync.torch._transport."))
+    return False
+
+
+def _stop(only_appends: bool, passes: Sequence[Phase], mode: str, file: Any = None) -> None:
     if only_appends and "a" not in mode:
         return
-    if phases.of_thread(phases.Phase.FORWARD) and not _is_for_a_cache(file):
-        stop(f"{with_script_line(source_line())} writes a file, and would do so in each turn")
+    if phases.of_thread(*passes) and not (_is_for_seqsync() or _is_for_a_cache(file)):
+        line = with_script_line(source_line())
+        stop(f"{line} writes a file, and would do so in each turn", passes)
 
 
-def stop(cause: str) -> None:
-    """Stops this thread's forward pass, if its call can still begin again without turns."""
-    call = phases.of_thread(phases.Phase.FORWARD)
+def stop(cause: str, passes: Sequence[Phase] = (Phase.FORWARD,)) -> None:
+    """Stops this thread's pass if it is one of these, and can still begin again without turns."""
+    call = phases.of_thread(*passes)
     if call and call.rewind:
         call.obstacle = Why(Reason.UNSUPPORTED, cause)
         raise StoppedTurn(cause)

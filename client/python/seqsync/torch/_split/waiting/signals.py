@@ -80,14 +80,17 @@ class _Signals:
         self._awaits_average = False
         self._will_average = False  # in the next backward pass
 
-    def postpone(self) -> None:
-        """Postpones the handlers from now on. Python runs them only on the main thread."""
+    def postpone(self, with_interrupts: bool = False) -> None:
+        """Postpones the handlers from now on. Python runs them only on the main thread.
+
+        `with_interrupts` includes Python's own for Ctrl-C, after which a notebook goes on.
+        """
         if not _is_main_thread():
             return
         self._is_postponing = True
         for number in _SIGNALS:
             handler = signal.getsignal(number)
-            if callable(handler) and handler is not signal.default_int_handler:
+            if callable(handler) and (with_interrupts or handler is not signal.default_int_handler):
                 self._replaced.add(number)
                 if not isinstance(handler, _Postponing):
                     _patches.postponed_handler(number, _Postponing(handler))

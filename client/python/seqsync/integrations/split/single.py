@@ -1,0 +1,243 @@
+"""SEQSYNC_SPLIT=single: a script for one GPU gets helpers on the others.
+
+This file runs until the script's first long call, and starts a helper's program. The rest is in
+`seqsync/torch/_split/helpers`.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import multiprocessing
+import os
+import re
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from seqsync import _nccl, _patches, _script_files
+from seqsync._launching import helpers
+from seqsync._launching.helpers import VISIBLE, Helpers
+from seqsync._patching import after_import, calling_first
+from seqsync.errors import Error, warn
+from seqsync.integrations.split.session import VARIABLE, SplitRun
+from seqsync.integrations.split.wrappers import Wrappers
+
+Method = Callable[..., Any]
+
+_GIVEN_GPUS = "_SEQSYNC_GPUS"  # has the user's visible GPUs, also in the child of a launcher
+_WORLD_SIZES = "WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS"
+_PROCESSES_ON_CPUS = 2
+_PRELOADED_MAX = 64  # Python modules, whose orders a busy helper's socket can hold
+_NO_MODEL = (
+    "no module with a stack of layers has had a call with over 1,024 tokens in a sample. Call the "
+    "model itself, and not its forward method or its single layers"
+)
+
+_runs: list[SingleRun] = []  # that of this process
+
+
+def is_wanted(value: str) -> bool:
+    return value.strip().lower().startswith("single")
+
+
+def install(value: str, on_use: Callable[[], None], on_message: Callable[[], None]) -> SingleRun:
+    """Shows the script one GPU. With more, Trainer would multiply its batch by their number."""
+    for name in _WORLD_SIZES:
+        _check_one_process(value, os.environ.get(name) or "1")
+    run = SingleRun(value, on_use, on_message)
+    _runs.append(run)
+    if run.may_split:
+        _nccl.order_launches()
+        _nccl.survive_lost_ranks()
+    if _GIVEN_GPUS not in os.environ:
+        os.environ[_GIVEN_GPUS] = os.environ.get(VISIBLE, "all")
+        os.environ[VISIBLE] = os.environ.get(VISIBLE, "0").split(",")[0]
+    _patches.new_default_group.wrap(run.init_process_group)
+    _SingleWrappers(run).install()
+    return run
+
+
+def _check_one_process(value: str, processes: object) -> None:
+    if str(processes) not in ("1", "-1"):
+        raise Error(
+            f"{VARIABLE}={value} is for a script in one process, but this run has {processes}; "
+            f"start it with python, or set {VARIABLE}=auto if it is data-parallel",
+            "CONFIG",
+        )
+
+
+def serve() -> None:
+    """Is the main program of a helper."""
+    channel, greeting = helpers.connect_to_script()
+    # The script waits for this exit, and nothing needs Python's last cleanup.
+    atexit.register(lambda: os._exit(hasattr(sys, "last_value")))
+    (run,) = _runs
+    run.become_helper(greeting.size)
+    sys.path[:] = filter(None, sys.path)  # The working directory has the script's files.
+    from seqsync.torch._split.helpers import serving
+
+    sys.path[:] = greeting.search_path
+    sys.meta_path.insert(0, _script_files.OnlyLibraries())
+    serving.run(channel, greeting, run)
+
+
+class SingleRun(SplitRun):
+    """Starts the helpers when the script builds its first module, and then finds its models.
+
+    `on_message` learns that the script has been told why a call is not split.
+    """
+
+    is_single = True
+
+    def __init__(
+        self, value: str, on_use: Callable[[], None], on_message: Callable[[], None]
+    ) -> None:
+        super().__init__(value, on_use)
+        self._on_message = on_message
+        match = re.fullmatch(r"single(?::([1-9][0-9]*))?", value.strip())
+        if match is None:
+            raise Error(
+                f"{VARIABLE} is {value!r}; set it to single, or add the number of GPUs, as in "
+                "single:4",
+                "CONFIG",
+            )
+        self._wanted = int(match[1] or 0)
+        self.splits_trials = bool(self._wanted)
+        self.may_split = self._wanted != 1
+        self.is_auto = True
+        self.has_gpus = False
+        self.helpers: Helpers | None = None
+        self._size = 0  # until the first module
+        self._preloaded: set[str] = set()
+        self._first_uses: contextlib.ExitStack | None = None
+
+    def size(self) -> int:
+        return self._size or 1
+
+    def has_ranks(self) -> bool:
+        return self.size() > 1
+
+    def become_helper(self, size: int) -> None:
+        self._size = size
+
+    def init_process_group(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        _check_one_process(self._value, sys.modules["torch.distributed"].get_world_size())
+        return result
+
+    # Starting the helpers
+
+    def _start_helpers(self) -> None:
+        self._size = 1
+        if multiprocessing.parent_process() or not self.may_split:  # such as a loader's worker
+            return
+        given = os.environ.get(_GIVEN_GPUS, "")
+        count = helpers.count_gpus() if sys.modules["torch"].version.cuda else 0
+        names = list(map(str, range(count))) if given == "all" else given.split(",")
+        own = os.environ.get(VISIBLE, "").split(",")  # The script may have chosen another.
+        self.has_gpus = bool(count) and not {"", "-1"} & {*own}
+        others = [""] * ((self._wanted or _PROCESSES_ON_CPUS) - 1)
+        if self.has_gpus:
+            others = [x for x in names if x not in own][
+                : self._wanted - 1 if self._wanted else None
+            ]
+        if len(others) < max(self._wanted - 1, 1):
+            self.note_whole()
+            warn(f"{VARIABLE}={self._value} finds only {len(others)} further GPUs; see {VISIBLE}")
+        if others:
+            self.helpers = Helpers(others)
+            self._size = self.helpers.size
+
+    def _preload(self, name: str) -> None:
+        """Has the helpers import the library of a module, while the script loads its weights."""
+        if name not in self._preloaded and len(self._preloaded) < _PRELOADED_MAX:
+            self._preloaded.add(name)
+            if self.helpers and _script_files.is_of_library(name):
+                with contextlib.suppress(Error):  # The first long call reports their loss.
+                    self.helpers.order("preload", [], name)
+
+    # Finding the models
+
+    def note_module(self, module: Any) -> None:
+        """Has the next use of any module look for models, since no optimizer need follow."""
+        super().note_module(module)
+        if not self._size:
+            self._start_helpers()
+        self._preload(type(module).__module__)
+        nn = sys.modules["torch.nn"]
+        is_list = isinstance(module, nn.ModuleList | nn.Sequential)  # which a call may slice
+        if self.helpers and not (self._first_uses or is_list):
+            self._first_uses = contextlib.ExitStack()
+            looking = _patches.first_module_uses.wrapped(calling_first(self._at_first_use))
+            self._first_uses.enter_context(looking)
+
+    def _at_first_use(self) -> None:
+        if not sys.modules["torch"].compiler.is_dynamo_compiling():
+            self.find_models()
+
+    def find_models(self) -> None:
+        first_uses, self._first_uses = self._first_uses, None
+        if first_uses:
+            first_uses.close()
+        if self._modules and self.helpers:
+            from seqsync.torch._split.helpers import ordering
+
+            ordering.install(self.helpers, self.has_gpus, self.splits_trials)
+        super().find_models()
+
+    def note_whole(self, reason: str = "") -> None:
+        super().note_whole(reason)
+        self._on_message()
+
+    def loss_of_helpers(self) -> str | None:
+        return self.helpers.loss if self.helpers else None
+
+    def _explain(self, when: str) -> None:
+        if not (self._is_explained or self.is_off() or multiprocessing.parent_process()):
+            self._is_explained = True
+            warn(f"{VARIABLE}={self._value} has split nothing {when}: {_NO_MODEL}")
+
+
+class _SingleWrappers(Wrappers):
+    """Leaves a model whole if it is in DDP, FSDP or DeepSpeed, whose hooks a helper would lack."""
+
+    def install(self) -> None:
+        _patches.new_ddp.wrap(self._data_parallel)
+        _patches.new_fsdp1.wrap(self._data_parallel)
+        _patches.new_engine.wrap(self._data_parallel)
+        _patches.replicate.wrap(self._data_parallel)
+        _patches.fully_shard.wrap(self._data_parallel)
+        after_import("torch", self._patch_torch)
+
+    def _data_parallel(self, original: Method, *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        nn = sys.modules["torch.nn"]
+        values = (x for each in args for x in (each if type(each) is tuple else [each]))
+        for module in (x for x in values if isinstance(x, nn.Module)):
+            reason = f"it is in a data-parallel wrapper; use torchrun and {VARIABLE}=auto"
+            self._leave_whole(module, reason)
+
+    def compile(self, original: Method, model: Any = None, **options: Any) -> Any:
+        """Notes how a function was compiled, since a helper must compile its copy alike."""
+        compiled = super().compile(original, model, **options)
+        if model is not None and self._session.may_split:
+            from seqsync.torch._split.helpers import pickler
+
+            pickler.note_compiled(compiled, model, options)
+            module = getattr(model, "__self__", model)
+            if isinstance(module, sys.modules["torch.nn"].Module):
+                self._leave_whole(module, "it is compiled as a whole; compile each of its layers")
+        return compiled
+
+    def _leave_whole(self, module: Any, reason: str) -> None:
+        from seqsync.torch._models.layers.module_tree import has_stack
+        from seqsync.torch._split.calls import finding, watching
+
+        self._session.find_models()
+        if self._session.has_ranks() and has_stack(module):
+            finding.ignore(module)
+            watching.forget_found(module)
+            self._session.note_whole()
+            name = type(getattr(module, "module", module)).__name__
+            warn(f"{name} runs unsplit, since {reason}", key=reason)
