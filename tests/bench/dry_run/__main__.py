@@ -13,6 +13,7 @@ from dry_run import (
     published,
     ranks,
     report,
+    single,
     turn_cost,
     turns,
     workloads,
@@ -32,6 +33,7 @@ def main():
     others = {
         **dict.fromkeys(turn_cost.CASES, lambda name: _cost_rows(name, args.layers)),
         **dict.fromkeys(workloads.jobs(), turns.run),
+        "single": lambda name: single.run(name, args.layers),
         "accumulation": accumulation.run,
         **dict.fromkeys(published.MEASUREMENTS, published.run),
         **dict.fromkeys(("trl-0.6b", "trl-8b", "million"), million.run),
@@ -40,7 +42,9 @@ def main():
     sets = {"cost": turn_cost.CASES, "turns": [x for x in workloads.jobs() if x != "turns-16"]}
     parser.add_argument("--only", nargs="+", choices=[*names, *sets], default=names)
     parser.add_argument("--all-layers", action="store_true", help="do not repeat a layer's trace")
-    parser.add_argument("--layers", type=at_least(1), help="of the cost jobs, for a quick look")
+    parser.add_argument(
+        "--layers", type=at_least(1), help="of the cost jobs and single, for a quick look"
+    )
     args = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
     conftest.DEADLINE_SECONDS = ranks.DEADLINE_SECONDS

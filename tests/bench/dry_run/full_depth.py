@@ -37,14 +37,14 @@ def build(job, has_checkpoints, has_marks=True):
     script = ranks.script_of(job, model)
     if job.has_fsdp:
         ranks.shard_weights(model, [*blocks, *idle])
-        return _on_gpu(model), blocks, script
+        return on_gpu(model), blocks, script
     lora = peft.LoraConfig(r=16, target_modules="all-linear")
-    model = _on_gpu(peft.get_peft_model(model, lora))
+    model = on_gpu(peft.get_peft_model(model, lora))
     idle.requires_grad_(False)  # or DDP would wait for their gradients
     return torch.nn.parallel.DistributedDataParallel(model, init_sync=False), blocks, script
 
 
-def _on_gpu(model):
+def on_gpu(model):
     """Gives the model zeros, since the mock fills new memory with NaN."""
     model.to_empty(device="cuda")
     for x in (*model.parameters(), *model.buffers()):

@@ -231,12 +231,10 @@ class _SingleWrappers(Wrappers):
         return compiled
 
     def _leave_whole(self, module: Any, reason: str) -> None:
-        from seqsync.torch._models.layers.module_tree import has_stack
         from seqsync.torch._split.calls import finding, watching
 
         self._session.find_models()
-        if self._session.has_ranks() and has_stack(module):
-            finding.ignore(module)
+        if self._session.has_ranks() and finding.ignore(module):
             watching.forget_found(module)
             self._session.note_whole()
             name = type(getattr(module, "module", module)).__name__

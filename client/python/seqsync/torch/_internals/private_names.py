@@ -272,6 +272,15 @@ TURNS = Feature(
     },
 )
 
+HELPERS = Feature(
+    "SEQSYNC_SPLIT=single",
+    {"torch.Tensor": "_make_subclass", "torch.nn.Module": "_apply"},
+    attributes={
+        "torch.storage": "_untyped_storage",
+        "torch._dynamo.eval_frame": "_torchdynamo_disable",
+    },
+)
+
 PROFILER = Feature(
     "profiling",
     {"torch._C": "_autograd._profiler_enabled _profiler._RecordFunctionFast"},

@@ -22,14 +22,14 @@ from seqsync._messages import format_size
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import jobs, streams
 from seqsync.torch._core.structure import tensors_of
-from seqsync.torch._internals import tree
+from seqsync.torch._internals import private_names, tree
 from seqsync.torch._models.call.cost import Cost
 from seqsync.torch._split.backward.gradients import Grads
 from seqsync.torch._split.calls import fitting_facts, joining_facts, orders, routes, watching
 from seqsync.torch._split.calls.beginning import Whole, heads_to_defer
 from seqsync.torch._split.decision.reasons import CallRoute, Reason, Why
 from seqsync.torch._split.helpers import copies, turn
-from seqsync.torch._split.helpers.serving import Situation
+from seqsync.torch._split.helpers.serving import ScriptProcess
 from seqsync.torch._split.model import failures
 from seqsync.torch._split.model.meetings import Meeting, Meetings
 from seqsync.torch._split.model.watched import WatchedModel
@@ -86,12 +86,12 @@ class _Script:
         """Has the helpers drop their copy or call with this `number`, once `owner` is freed."""
         weakref.finalize(owner, self._dropped.append, number)
 
-    def situation(self) -> Situation:
+    def process(self) -> ScriptProcess:
         environment = dict(os.environ)
         has_changed = environment != self._environment
         self._environment = environment
         sent = environment if has_changed else None
-        return Situation(sent, os.getcwd(), self.threads(), training.steps)
+        return ScriptProcess(sent, os.getcwd(), self.threads(), training.steps)
 
     def threads(self) -> int:
         """Returns those of each rank in a turn. On CPUs, the ranks share the cores."""
@@ -126,7 +126,7 @@ class _Script:
             raise UnsupportedError(text) from None
         copy = _Copy(next(self.numbers), classes, sum(x.nbytes for x in dump.storages if x.is_cuda))
         self.drop_with(copy, copy.number)
-        self.order("load", copy.number, self.situation(), dump.data)
+        self.order("load", copy.number, self.process(), dump.data)
         if cause := max(self.helpers.answers()):
             raise UnsupportedError(f"a helper cannot load the model ({cause})")
         if model.adapter:  # The helpers' copy has had no step, and all ranks must agree on that.
@@ -228,6 +228,7 @@ _scripts: list[_Script] = []  # that of this process
 def install(helpers: Helpers, has_gpus: bool, splits_trials: bool) -> None:
     """Has these `helpers` serve the calls of this process from now on."""
     if not _scripts:
+        private_names.HELPERS.check()
         _scripts.append(_Script(helpers, has_gpus, splits_trials))
         routes.use_router(_OrderingRouter)
 
@@ -393,7 +394,7 @@ class _OrderingRouter(routes.Router):
         state, model = self._state, self._model
         number = next(script.numbers)
         model.line = order.line
-        script.order("call", number, copy.number, script.situation(), order)
+        script.order("call", number, copy.number, script.process(), order)
         prepared = turn.prepare(state, model, self._call, self._inputs, arguments, copy, number)
         assert state.fit_reason
         self.log(CallRoute.TURN, Why(state.fit_reason))
@@ -444,7 +445,7 @@ class _OrderedCall(turn.HelpedCall):
     def _begin_backward(self) -> None:
         (script,) = _scripts
         copy = script.copies[self.model]
-        script.order("backward", self.passes.number, copy.number, script.situation())
+        script.order("backward", self.passes.number, copy.number, script.process())
         super()._begin_backward()
 
 

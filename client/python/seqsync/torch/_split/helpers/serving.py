@@ -27,7 +27,7 @@ from seqsync.torch._split.turns import request
 from seqsync.torch._split.waiting.obstacles import ObstacleError
 
 
-class Situation(NamedTuple):
+class ScriptProcess(NamedTuple):
     """Describes the script's process at an order."""
 
     environment: dict[str, str] | None  # None if it has not changed
@@ -81,11 +81,11 @@ class _Helper:
         with contextlib.suppress(Exception):  # If a copy needs the module, loading that fails too.
             importlib.import_module(name)
 
-    def load(self, number: int, situation: Situation, data: bytes) -> None:
+    def load(self, number: int, process: ScriptProcess, data: bytes) -> None:
         """Answers with the cause of a failure, or with an empty text."""
         cause = ""
         try:
-            _adopt(situation)
+            _adopt(process)
             self._install(None)
             self._copies[number] = copies.LoadedCopy(data)
             module = self._install(number).module
@@ -103,9 +103,9 @@ class _Helper:
         turn.open_job(model, copy.storages)
         copy.storages.clear()
 
-    def call(self, number: int, copy: int, situation: Situation, order: orders.CallOrder) -> None:
+    def call(self, number: int, copy: int, process: ScriptProcess, order: orders.CallOrder) -> None:
         self.number = number
-        with self._reporting_errors(copy, situation) as model:
+        with self._reporting_errors(copy, process) as model:
             model.line = order.line
             if order.is_layer:
                 routes.watch_layer(model, model.module.get_submodule(order.path))
@@ -116,17 +116,17 @@ class _Helper:
             if order.has_gradients:
                 self._calls[number] = served, copy
 
-    def backward(self, number: int, copy: int, situation: Situation) -> None:
-        with self._reporting_errors(copy, situation):
+    def backward(self, number: int, copy: int, process: ScriptProcess) -> None:
+        with self._reporting_errors(copy, process):
             call, _ = self._calls[number]
             call.serve_backward()
 
     @contextlib.contextmanager
-    def _reporting_errors(self, copy: int, situation: Situation) -> Iterator[WatchedModel]:
+    def _reporting_errors(self, copy: int, process: ScriptProcess) -> Iterator[WatchedModel]:
         """The script gets an error of the block through the model's job, and decides."""
         model: WatchedModel = vars(self._copies[copy].module)[MARK]
         try:
-            _adopt(situation)
+            _adopt(process)
             self._install(copy)
             yield model
         except turn.StaleCopyError:
@@ -146,16 +146,16 @@ class _Helper:
 _helpers: list[_Helper] = []  # that of this process
 
 
-def _adopt(situation: Situation) -> None:
-    if situation.environment is not None:
-        wanted = situation.environment | {VISIBLE: os.environ[VISIBLE]}
+def _adopt(process: ScriptProcess) -> None:
+    if process.environment is not None:
+        wanted = process.environment | {VISIBLE: os.environ[VISIBLE]}
         for name in os.environ.keys() - wanted.keys():
             del os.environ[name]
         os.environ.update(wanted)
-    os.chdir(situation.folder)
-    if situation.threads != torch.get_num_threads():
-        torch.set_num_threads(situation.threads)
-    training.steps = situation.steps
+    os.chdir(process.folder)
+    if process.threads != torch.get_num_threads():
+        torch.set_num_threads(process.threads)
+    training.steps = process.steps
 
 
 class _ServingRouter(routes.Router):
