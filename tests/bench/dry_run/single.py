@@ -50,8 +50,12 @@ def measure(task: str, layers: int, split: str = "", launcher: tuple[str, ...] =
         subprocess.run(command, env=variables, check=True, timeout=_DEADLINE_SECONDS)
         steps, peak = pickle.loads(output.read_bytes())
     alike = [step for step in steps if len(step) == len(steps[-1])]
-    repeats = zip(*alike, strict=True)
-    return Measured([min(each, key=lambda x: x.host_seconds) for each in repeats], peak)
+    step = []
+    for position, (first, *others) in enumerate(zip(*alike, strict=True)):
+        host_seconds = min(x.host_seconds for x in (first, *others))
+        transfer = first.transfer and first.transfer._replace(meetings=[(position,)])  # no wait
+        step.append(first._replace(host_seconds=host_seconds, transfer=transfer))
+    return Measured(step, peak)
 
 
 def run(name: str, layers: int | None = None) -> Iterator[dict]:

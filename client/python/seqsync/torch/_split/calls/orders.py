@@ -94,7 +94,6 @@ class CallOrder(NamedTuple):
     """Tells another rank how to make the owner's call."""
 
     path: str  # of the called module in its model
-    is_layer: bool  # of a model whose own call cannot take turns
     method: str
     positional: int  # the number of such arguments
     generators: list[torch.device]  # of the random generators among the arguments
@@ -124,7 +123,6 @@ def describe(
         raise UnsupportedError(f"one of its arguments is a {kind}, which cannot be sent")
     return CallOrder(
         path=model.name_of(call.module).partition(" ")[2],
-        is_layer=call.module in model.layers,
         method=_method_of(call),
         positional=len(call.args),
         generators=[x.device for x in kept],

@@ -142,7 +142,7 @@ def outline(reach: Reach, weights: dict[str, Tensor]) -> int:
 def _kind_of(x: Any) -> str:
     if type(x) is types.FunctionType:
         return _digest_of_code(x.__code__)
-    return str(x.__qualname__)
+    return x if type(x) is str else str(x.__qualname__)
 
 
 @functools.lru_cache(maxsize=8192)

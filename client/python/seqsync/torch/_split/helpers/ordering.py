@@ -25,14 +25,14 @@ from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import private_names, tree
 from seqsync.torch._models.call.cost import Cost
 from seqsync.torch._split.backward.gradients import Grads
-from seqsync.torch._split.calls import fitting_facts, joining_facts, orders, routes, watching
+from seqsync.torch._split.calls import fitting_facts, joining_facts, orders, parts, routes, watching
 from seqsync.torch._split.calls.beginning import Whole, heads_to_defer
 from seqsync.torch._split.decision.reasons import CallRoute, Reason, Why
 from seqsync.torch._split.helpers import copies, turn
 from seqsync.torch._split.helpers.serving import ScriptProcess
 from seqsync.torch._split.model import failures
 from seqsync.torch._split.model.meetings import Meeting, Meetings
-from seqsync.torch._split.model.watched import WatchedModel
+from seqsync.torch._split.model.watched import MARK, WatchedModel
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.prediction import room, tokens
 from seqsync.torch._split.prediction.planner import TurnPlan
@@ -321,6 +321,12 @@ class _OrderingRouter(routes.Router):
         self._state.fit_reason = Reason.TOO_LARGE
         return routes.Meet()
 
+    def _watch_inside(self, obstacle: ObstacleError) -> bool:
+        """Lets only the backbones of a call try turns, since each turn compares all it reaches."""
+        if obstacle.inside is Inside.NOTHING or joining_facts.thread.vae_call:
+            return False
+        return any(vars(x).get(MARK) for x in parts.backbones(self._module))
+
     def _ending_meeting(self) -> contextlib.AbstractContextManager[None]:  # type: ignore[override]
         return contextlib.nullcontext()  # Nothing waits for the script between the passes.
 
@@ -366,7 +372,7 @@ class _OrderingRouter(routes.Router):
                 raise  # The script may have got some of the turn's changes.
             if has_served and obstacle.why.reason is Reason.TURN_FAILED:
                 obstacle = ObstacleError(Reason.NEW_COPY, obstacle.why)
-        state.obstacle = state.rewind = None
+        state.obstacle = state.rewind = state.offer = None
         if state.phase is not Phase.NEW:
             state.move_to(Phase.NEW)
         return obstacle

@@ -107,8 +107,6 @@ class _Helper:
         self.number = number
         with self._reporting_errors(copy, process) as model:
             model.line = order.line
-            if order.is_layer:
-                routes.watch_layer(model, model.module.get_submodule(order.path))
             with orders.serving(order, self._device):
                 served = orders.make_call(self._copies[copy].module, order, self._device)
             if type(served) is not turn.HelpedCall:

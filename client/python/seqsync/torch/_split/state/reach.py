@@ -124,7 +124,8 @@ class Reach:
         self.without_hooks: dict[str, Any] = {}  # the other tables, by path
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
         self.machines: list[object] = []  # objects that move weights in the background
-        self.visited: list[tuple[str, object]] = []  # each function, and the class of other objects
+        # What no turn can lend: functions, the numbers that are bound to them, and objects' classes
+        self.visited: list[tuple[str, object]] = []
         self._follows_weak_references = follows_weak_references
         self._unentered_weights: dict[str, Tensor] = {}  # by the path of their attributes
         self._seen: set[int] = set()
@@ -492,6 +493,7 @@ class Reach:
         if isinstance(function, functools.partial):
             bound = function.func, *function.args, *function.keywords.values()
             self._push(path, enumerate(bound), 0)
+            self._note_scalars(path, bound)
             return
         if isinstance(function, types.MethodType):
             self._push(path, enumerate((function.__self__, function.__func__)), 0)
@@ -517,10 +519,15 @@ class Reach:
         if variables and vars(sys.modules.get(home, sys)) is function.__globals__:
             self._restricted(home, sys.modules[home]).update(variables)
         self._push(path, enumerate(function.__defaults__ or ()), 0)
+        self._note_scalars(path, function.__defaults__ or ())
         for name, cell in cells:
             if id(cell) not in self._seen and name != "__class__":
                 self._seen.add(id(cell))
                 self._add_table(f"{path}.{name}", cell, contents.read(cell), 0)
+
+    def _note_scalars(self, path: str, bound: Iterable[object]) -> None:
+        if scalars := [x for x in bound if type(x) in SCALARS]:
+            self.visited.append((path, repr(scalars)))
 
     def _is_of_script(self, module_name: str) -> bool:
         return script_code.is_of_script(module_name, self._packages)

@@ -1,0 +1,333 @@
+"""Plain loops, which change their model or its surroundings in some way."""
+
+import code
+import dataclasses
+import functools
+import os
+import socket
+import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+
+import common
+import torch
+from common import DEVICE, Block, Denoiser, clip, train
+from torch import nn
+
+SCHEDULE = {"strength": 1.0}
+
+
+# These take turns.
+
+
+class Scheduled(Block):
+    def forward(self, x):
+        import common as helpers  # as a function may import the script's files
+
+        return super().forward(x) * SCHEDULE["strength"] * helpers.STEPS / 4
+
+
+def variables():
+    return train(Denoiser(Scheduled), lambda step: SCHEDULE.update(strength=1 - step / 9))
+
+
+class Lora(nn.Module):
+    def __init__(self, layer, network):
+        super().__init__()
+        self.down = nn.Linear(layer.in_features, 2, bias=False)
+        self.up = nn.Linear(2, layer.out_features, bias=False)
+        self.network = weakref.ref(network)
+        self.original, layer.forward = layer.forward, self.forward
+
+    def forward(self, x):
+        return self.original(x) + self.network().multiplier * self.up(self.down(x))
+
+
+def late_lora():
+    """It lies beside the model, and reads its multiplier through a weak reference."""
+    model = Denoiser()
+    network = nn.ModuleList()
+
+    def change(step):
+        network.multiplier = 1 + step
+        if step == 2:
+            model.requires_grad_(False)
+            network.extend(Lora(block.qkv, network).to(DEVICE) for block in model.blocks)
+
+    return train(model, change, weights=lambda: [*model.parameters(), *network.parameters()])
+
+
+class ScaledByEnvironment(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return x * float(os.environ.get("GAIN", 1))
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad * float(os.environ.get("GAIN", 1))
+
+
+class WithFunction(Block):
+    def forward(self, x):
+        return ScaledByEnvironment.apply(super().forward(x))
+
+
+def environment():
+    import seqsync.torch
+
+    seqsync.torch.register_rule(ScaledByEnvironment, "... -> ...")
+    return train(Denoiser(WithFunction), lambda step: os.environ.update(GAIN=str(1 + step / 8)))
+
+
+def scaled_output(_module, _inputs, output, factor):
+    return output * factor
+
+
+def replaced_partial():
+    model = Denoiser()
+    handles = []
+
+    def change(step):
+        if step in (0, 2):
+            while handles:
+                handles.pop().remove()
+            hook = functools.partial(scaled_output, factor=1 + step)
+            handles.append(model.blocks[0].register_forward_hook(hook))
+
+    return train(model, change)
+
+
+def patched_library():
+    """Only the operands show this change."""
+    original = nn.LayerNorm.forward
+
+    def change(step):
+        nn.LayerNorm.forward = (lambda self, x: 2 * original(self, x)) if step == 1 else original
+
+    return train(Denoiser(), change)
+
+
+class Machine:
+    """The search for state does not enter an object that has threads."""
+
+    def __init__(self):
+        self.pool = ThreadPoolExecutor(1)
+        self.gain = nn.Parameter(torch.ones(16, device=DEVICE), requires_grad=False)
+
+
+class WithHiddenWeight(Block):
+    machine = None
+
+    def forward(self, x):
+        return super().forward(x) * self.machine.gain
+
+
+def hidden_weight():
+    """It changes by less than the tolerance for other operands."""
+    model = Denoiser(WithHiddenWeight)
+    WithHiddenWeight.machine = machine = Machine()
+    return train(model, lambda step: machine.gain.data.add_(5e-5 * (step == 2)))
+
+
+def swapped_average():
+    """Another call with other weights comes between a call and its backward pass."""
+    model = Denoiser()
+
+    def call(x):
+        output = model(x)
+        own = [p.data.clone() for p in model.parameters()]
+        for p in model.parameters():
+            p.data.mul_(0.5)
+        with torch.no_grad():
+            target = model(x)
+        for p, values in zip(model.parameters(), own, strict=True):
+            p.data.copy_(values)
+        return output - target
+
+    return train(model, call=call)
+
+
+class Swapping(Denoiser):
+    """Keeps its frozen blocks in host memory, and has a thread fetch each."""
+
+    def __init__(self):
+        super().__init__()
+        self.blocks.requires_grad_(False).cpu()
+        self.swapper = Machine()
+
+    def forward(self, x):
+        self.calls += 1
+        x = self.first(x)
+        with torch.no_grad():
+            hidden = x
+            for block in self.blocks:
+                self.swapper.pool.submit(move, block, DEVICE).result()
+                hidden = block(hidden)
+                self.swapper.pool.submit(move, block, "cpu").result()
+        return self.last(x + hidden)
+
+
+def move(block, device):
+    for p in block.parameters():
+        p.data = p.data.to(device)
+
+
+def block_swapping():
+    return train(Swapping())
+
+
+@dataclasses.dataclass
+class Condition:
+    gain: torch.Tensor
+
+
+class Noisy(Denoiser):
+    def forward(self, x, condition, generator):
+        noise = torch.randn(8, generator=generator).to(x.device)
+        return super().forward(x * condition.gain + noise)
+
+
+def own_arguments():
+    model = Noisy()
+    nn.utils.parametrizations.weight_norm(model.last)
+    generator = torch.Generator().manual_seed(1)
+    return train(model, call=lambda x: model(x, Condition(x.mean()), generator))
+
+
+class WithTable(Denoiser):
+    def __init__(self):
+        super().__init__()
+        self.table = nn.Embedding(4, 8, sparse=True).to(DEVICE)
+
+    def forward(self, x):
+        return super().forward(x + self.table(torch.arange(x.shape[1], device=DEVICE)[None] % 3))
+
+
+def sparse_gradients():
+    return train(WithTable())
+
+
+def weight_hooks():
+    """Each weight steps as soon as it has its gradient."""
+    model = Denoiser()
+
+    def step(p):
+        p.data -= 0.1 * p.grad
+        p.grad = None
+
+    for p in model.parameters():
+        p.register_post_accumulate_grad_hook(step)
+    return train(model)
+
+
+def other_thread():
+    results = {}
+    thread = threading.Thread(target=lambda: results.update(train(Denoiser())))
+    thread.start()
+    thread.join()
+    return results
+
+
+def append(text):
+    with open("effects.txt", "a") as file:
+        print(text, file=file)
+
+
+class Registered(Block):
+    def __init_subclass__(cls):
+        append("subclass")
+
+
+class Scratch:
+    def __setstate__(self, _):
+        append("loaded")
+
+    def __del__(self):
+        append("freed")
+
+
+def implicit_methods():
+    class Leaf(Registered):
+        pass
+
+    model = Denoiser(Leaf)
+    model.scratch = Scratch()
+    results = train(model)
+    del model.scratch
+    return results
+
+
+def compiled_layers():
+    model = Denoiser()
+    model.blocks[0].compile(backend="aot_eager", dynamic=True)
+    model.blocks[1] = torch.compile(model.blocks[1], backend="aot_eager", dynamic=True)
+    return train(model)
+
+
+def notebook():
+    """Each cell runs in `__main__`, and a later one defines the model's function anew."""
+    console = code.InteractiveInterpreter(globals())
+    cells = {
+        0: "def activation(x): return x.tanh()",
+        2: "def activation(x): return x.sin()",
+    }
+    console.runsource("class Cell(Block): forward = lambda s, x: activation(Block.forward(s, x))\n")
+    model = Denoiser(globals()["Cell"])
+    return train(model, lambda step: console.runsource(cells.get(step, "pass") + "\n"))
+
+
+# These run whole.
+
+
+def module_argument():
+    model = Denoiser()
+    return train(model, call=lambda x: model(x, nn.Identity()))
+
+
+class Reporting(Block):
+    def forward(self, x):
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
+            connection.sendto(b".", "listener")
+        return super().forward(x)
+
+
+def network():
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.bind("listener")
+        model = Denoiser(Reporting, depth=1)
+        with torch.no_grad():
+            outputs = [model(clip()) for _ in range(2)]
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).sendto(b"end", "listener")
+        messages = len(list(iter(lambda: listener.recv(8), b"end")))
+    return {"outputs": torch.cat(outputs), "messages": torch.tensor(messages)}
+
+
+def file_in_backward():
+    model = Denoiser()
+    model.blocks[1].register_full_backward_hook(lambda *_: append("backward"))
+    return train(model)
+
+
+def derivative():
+    x = clip().requires_grad_()
+    return {"gradient": torch.autograd.grad(Denoiser()(x).square().mean(), x)[0]}
+
+
+def compiled_model():
+    model = Denoiser()
+    with torch.no_grad():
+        return {"output": torch.compile(model, backend="eager")(clip())}
+
+
+def data_parallel():
+    distributed = torch.distributed
+    distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
+    model = Denoiser().cpu()
+    wrapped = nn.parallel.DistributedDataParallel(model)
+    results = train(model, call=lambda x: wrapped(x.cpu()).to(DEVICE))
+    distributed.destroy_process_group()
+    return results
+
+
+if __name__ == "__main__":
+    common.main(globals())

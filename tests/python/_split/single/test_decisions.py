@@ -1,0 +1,71 @@
+"""SEQSYNC_SPLIT=single splits a call only if that is needed or faster, and shows what it does."""
+
+import json
+import re
+from pathlib import Path
+
+import mock_gpu
+import pytest
+from support.processes import SEQCTL, finish, line, until
+
+from .running import CPUS, FOUR_GPUS, GPUS, collect, compare, on, routes, run, start, variables_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.prerelease]
+
+WITHOUT_VALUES = mock_gpu.settings(without_values=1, longest_index=250_000)
+
+
+@pytest.mark.cases(thorough=[])
+@on(GPUS, FOUR_GPUS)
+def test_a_call_that_fits_takes_a_turn_only_if_that_is_faster(place, machine):
+    cases = run(
+        place, machine, "sizes.py", "short_and_long", split="single", **WITHOUT_VALUES
+    ).cases
+    found = re.findall(
+        r"Denoiser (takes a turn|runs whole), since (.*?)[;\n]", cases["short_and_long"].log
+    )
+    assert [route == "takes a turn" for route, _ in found] == [True, False, True, True, False]
+    assert found[3][1] == "it fits, but is predicted to be faster in a turn"
+
+
+@on(GPUS, FOUR_GPUS)
+def test_it_finishes_on_gpus_that_are_too_small_or_says_why_not(place, machine):
+    plain = run(place, machine, "sizes.py", "long", split="", **WITHOUT_VALUES)
+    peak = plain.cases["long"].results["peak"].item()
+    small = WITHOUT_VALUES | mock_gpu.settings(memory_mib=peak >> 20)
+    split = run(place, machine, "sizes.py", "long_without_helper", split="single", **small)
+    assert split.cases["long_without_helper"].turns == 1
+    assert "out of memory" in split.output
+    assert (
+        "the script has lost its helpers: the helper on GPU 1 was ended by SIGKILL" in split.output
+    )
+
+
+@on(GPUS, FOUR_GPUS)
+def test_accumulated_gradients_stay_on_the_gpu(place, machine):
+    case = run(place, machine, "sizes.py", "accumulation", **WITHOUT_VALUES).cases["accumulation"]
+    assert case.turns == 2
+    assert case.results["gradients"] > 1 << 28  # from which size a data-parallel rank parks them
+    assert case.results["to host"] < case.results["gradients"] / 100
+
+
+@on(CPUS, GPUS, FOUR_GPUS)
+def test_the_limit_tiles_and_the_report(place, machine):
+    variables = dict(SEQSYNC_SPLIT_ABOVE=1040, SEQSYNC_TILE_TOKENS=100)
+    case = compare(place, machine, "loops.py", "variables", **variables)["variables"]
+    assert routes({"": case}) == {"": (3, 0, [])}  # The first is measured, and the second is short.
+    case = run(place, machine, "loops.py", "variables", SEQSYNC_EXPLAIN=1, **variables)
+    assert "tiles" in case.output + case.cases["variables"].log
+
+
+@on(CPUS, GPUS, FOUR_GPUS)
+def test_seqctl_shows_the_turns(place, machine):
+    process, _ = start(place, machine, f"single:{machine.size}", "failures.py", "waiting")
+    assert line(process) == "trained"
+    (socket,) = place.tmp.glob("seqsync-*/seqsync.sock")
+    for command in "jobs", "shards":
+        print(finish(place.start(SEQCTL, "--socket", socket, command))[0])
+    print(finish(place.start(SEQCTL, "--socket", socket, "jobs", "--json"))[0])
+    process.stdin.write(b"0\n")
+    finish(process)
+    assert 0

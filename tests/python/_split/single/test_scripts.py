@@ -1,0 +1,96 @@
+"""Scripts for one GPU get the plain run's numbers, output and files under SEQSYNC_SPLIT=single."""
+
+import pytest
+from _sharded.kernels.libraries import INSTALLED
+from support.processes import finish
+
+from .running import CPUS, FOUR_GPUS, GPUS, THREE_CPUS, compare, on, routes, variables_for
+
+pytestmark = pytest.mark.slow
+
+# The turns of each case, and the new copies that it needs
+LOOPS = {
+    "variables": (4, 0),
+    "late_lora": (4, 1),
+    "environment": (4, 0),
+    "replaced_partial": (4, 1),
+    "patched_library": (4, 2),
+    "hidden_weight": (4, 1),
+    "swapped_average": (8, 0),
+    "block_swapping": (4, 0),
+    "own_arguments": (4, 0),
+    "sparse_gradients": (4, 0),
+    "weight_hooks": (4, 0),
+    "other_thread": (4, 0),
+    "implicit_methods": (4, 0),
+    "notebook": (4, 1),
+}
+# What the one warning of each case says
+WHOLE = {
+    "module_argument": "one of its arguments is a Identity",
+    "network": "calls sendto",
+    "file_in_backward": "writes a file",
+    "derivative": "torch.autograd.grad repeats the call",
+    "compiled_model": "compile each of its layers",
+    "data_parallel": "SEQSYNC_SPLIT=auto",
+}
+
+
+@pytest.mark.oldest
+@pytest.mark.cases(thorough=["2-gpus"], prerelease=["3-cpus", "4-gpus"])
+@on(CPUS, THREE_CPUS, GPUS, FOUR_GPUS)
+def test_loops_that_change_their_model(place, machine):
+    cases = compare(place, machine, "loops.py", *LOOPS)
+    assert routes(cases) == {name: (*counts, []) for name, counts in LOOPS.items()}
+
+
+@pytest.mark.thorough
+@pytest.mark.cases(prerelease=["2-gpus", "4-gpus"])
+@on(CPUS, GPUS, FOUR_GPUS)
+def test_what_runs_whole_says_so_once_and_has_its_effects_once(place, machine):
+    cases = compare(place, machine, "loops.py", *WHOLE)
+    for name, cause in WHOLE.items():
+        assert [cause in x for x in cases[name].warnings] == [True], cases[name].log
+
+
+@pytest.mark.prerelease
+@on(CPUS, GPUS, FOUR_GPUS)
+def test_compiled_layers(place, machine):
+    cases = compare(place, machine, "loops.py", "compiled_layers")
+    assert routes(cases) == {"compiled_layers": (4, 0, [])}
+
+
+@pytest.mark.thorough
+@pytest.mark.cases(prerelease=["2-gpus", "4-gpus"])
+@on(CPUS, GPUS, FOUR_GPUS)
+def test_trainer_trl_and_a_pipeline_with_its_vae(place, machine):
+    cases = compare(place, machine, "frameworks.py", "trainer", "trl", "pipeline", "generate")
+    (warning,) = cases.pop("generate").warnings
+    assert "runs unsplit in generate" in warning
+    assert routes(cases) == {"trainer": (5, 0, []), "trl": (5, 0, []), "pipeline": (3, 0, [])}
+
+
+@pytest.mark.prerelease
+@on(GPUS, FOUR_GPUS)
+def test_offloaded_pipelines(place, machine):
+    names = "model_offload", "sequential_offload", "group_offload"
+    cases = compare(place, machine, "frameworks.py", *names, "float8")
+    assert routes(cases) == dict.fromkeys(names, (3, 0, [])) | {"float8": (4, 0, [])}
+
+
+@pytest.mark.prerelease
+@on(CPUS, THREE_CPUS)  # The mock cannot run the kernels of bitsandbytes.
+def test_quantized_weights_and_an_8_bit_optimizer(place, machine):
+    if not INSTALLED.is_dir():
+        pytest.skip("deploy/install-kernel-libraries has not run")
+    path = f"{INSTALLED}:{place.environment['PYTHONPATH']}"
+    names = "four_bits", "int8_subclass", "float8"
+    cases = compare(place, machine, "frameworks.py", *names, PYTHONPATH=path)
+    assert routes(cases) == dict(zip(names, [(4, 0, []), (2, 0, []), (4, 0, [])], strict=True))
+
+
+def test_the_script_sees_one_gpu(place):
+    body = "print(os.environ['CUDA_VISIBLE_DEVICES'])"
+    variables = variables_for(place, CPUS, "single") | {"CUDA_VISIBLE_DEVICES": "5,2"}
+    output, _ = finish(place.python(body, **variables))
+    assert output == "5\n"
