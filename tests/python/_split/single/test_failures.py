@@ -17,6 +17,7 @@ TURNS = {
     "in_forward": 1,
     "before_backward": 2,
     "in_backward": 2,
+    "among_swapped_blocks": 1,
 }
 IN_CI = ("in_backward", GPUS), ("in_forward", CPUS), ("while_job_forms", CPUS)
 

@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import common
@@ -77,6 +78,34 @@ def before_backward():
 
 def in_backward():
     return dying_at("backward")
+
+
+class Swapper:
+    """Has one of two blocks on the GPU, and swaps them after each use."""
+
+    def __init__(self, blocks):
+        self.pool = ThreadPoolExecutor(1)
+        self.blocks = blocks.requires_grad_(False)
+        blocks[1].cpu()
+        for position, block in enumerate(blocks):
+            block.register_forward_hook(lambda *_, position=position: self.swap(position))
+
+    def swap(self, used):
+        for position, block in enumerate(self.blocks):
+            for p in block.parameters():
+                p.data = p.data.to("cpu" if position == used else common.DEVICE)
+
+
+def among_swapped_blocks():
+    model = Denoiser(Mortal)
+    model.blocks[0].__class__ = Block
+    model.swapper = Swapper(model.blocks)
+    outputs = []
+    for moment in "", "forward", "":
+        MOMENT["now"] = moment
+        with torch.no_grad():
+            outputs.append(model(common.clip()))
+    return {"outputs": torch.cat(outputs)}
 
 
 def interrupted():

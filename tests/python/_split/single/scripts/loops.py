@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import common
 import torch
 from common import DEVICE, Block, Denoiser, clip, train
+from safetensors import safe_open
 from torch import nn
 
 SCHEDULE = {"strength": 1.0}
@@ -182,8 +183,15 @@ class Condition:
 
 
 class Noisy(Denoiser):
+    def load(self, path):
+        """It names a native class that has no module."""
+        return safe_open(path, "pt")
+
     def forward(self, x, condition, generator):
-        noise = torch.randn(8, generator=generator).to(x.device)
+        class Local:
+            draw = functools.partial(torch.randn, 8)
+
+        noise = Local.draw(generator=generator).to(x.device)
         return super().forward(x * condition.gain + noise)
 
 

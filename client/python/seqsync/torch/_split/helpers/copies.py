@@ -116,6 +116,21 @@ def settle(reach: Reach) -> None:
         torch.cuda.synchronize()
 
 
+class Placement:
+    """Remembers on which devices a block swapper has the weights before a call."""
+
+    def __init__(self, reach: Reach) -> None:
+        self._reach = reach
+        self._devices = [(p, p.device) for p in reach.weights.values() if reach.machines]
+
+    def restore(self) -> None:
+        """Lets the call begin again, although an earlier attempt has swapped some blocks."""
+        settle(self._reach)
+        moved = [(p, device) for p, device in self._devices if p.device != device]
+        for p, device in sorted(moved, key=lambda x: x[1].type != "cpu"):  # These make room.
+            p.data = p.data.to(device)
+
+
 def weights_of(reach: Reach) -> dict[str, Tensor]:
     """Returns the weights that a call can reach, and the buffers that are too large to lend."""
     named = dict(reach.weights)

@@ -406,7 +406,11 @@ class _OrderingRouter(routes.Router):
         self.log(CallRoute.TURN, Why(state.fit_reason))
         call = _OrderedCall(*prepared)
         script.drop_with(call, number)
-        result = call.run()
+        try:
+            result = call.run()
+        except BaseException:
+            call.placement.restore()
+            raise
         copy.has_served = True
         model.count_call(self._module, call.passes.plan)
         return routes.Result(result)
@@ -415,7 +419,9 @@ class _OrderingRouter(routes.Router):
 def _give_up(model: WatchedModel, state: CallState, error: Exception) -> ObstacleError:
     """Ends the model's job, in which the helpers may wait, and returns why the turn has failed."""
     (script,) = _scripts
+    remote_cause = ""
     if model in script.copies:
+        remote_cause = model.runtime.jobs.current.session.remote_cause
         model.failures.abort(error)
         script.drop_copy(model)
     failures.free_activations(error)
@@ -427,10 +433,10 @@ def _give_up(model: WatchedModel, state: CallState, error: Exception) -> Obstacl
         return error.copy()
     if why := error.why if isinstance(error, NeedsAllBatches) else state.obstacle:
         return ObstacleError(*why)
-    if "OutOfMemoryError" in (type(error).__name__, *str(error).split(": ", 2)):
+    if isinstance(error, torch.cuda.OutOfMemoryError) or ": OutOfMemoryError: " in remote_cause:
         return ObstacleError(Reason.SHORT_OF_MEMORY)
     cause = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
-    return ObstacleError(Reason.TURN_FAILED, cause)
+    return ObstacleError(Reason.TURN_FAILED, remote_cause or cause)
 
 
 class _OrderedCall(turn.HelpedCall):
@@ -439,6 +445,10 @@ class _OrderedCall(turn.HelpedCall):
     def backward(self, grads: Grads) -> Grads:
         with _scripts[0].ordering():
             return super().backward(grads)
+
+    def _check_repeatable_whole(self, reason: str) -> None:
+        super()._check_repeatable_whole(reason)
+        self.placement.restore()
 
     def _why_alone_in_backward(self) -> str | None:
         (script,) = _scripts

@@ -257,6 +257,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return _new_function, arguments, state, None, None, _set_attributes
 
     def _class(self, kind: type) -> Any:
+        is_native = any(type(x) is types.MethodDescriptorType for x in vars(kind).values())
+        if is_native and kind.__flags__ & _IS_HEAP_TYPE and not _has_public_name(kind):
+            return Missing, (kind.__name__,)
         module = sys.modules.get(kind.__module__)
         if module is None or is_of_library(kind.__module__) or not kind.__flags__ & _IS_HEAP_TYPE:
             return super().reducer_override(kind)

@@ -288,7 +288,7 @@ class Reach:
         if self.machines or len({p.device for p in self.weights.values()}) > 1:  # it swaps blocks
             return {}
         plain = {path: p for path, p in self.weights.items() if type(p) is nn.Parameter}
-        return {path: p for path, p in plain.items() if not fsdp1.is_managed(p)}
+        return {path: p for path, p in plain.items() if not (p.is_meta or fsdp1.is_managed(p))}
 
     def _add_sharded_weights(self, module: nn.Module) -> None:
         """Adds the sharded weights of FSDP2, which a module does not show while it is gathered."""

@@ -65,7 +65,7 @@ def names_in(code: types.CodeType) -> CodeNames:
     instructions = [x for x in dis.get_instructions(code) if x.opname != "EXTENDED_ARG"]
     for position, instruction in enumerate(instructions):
         operation, name = instruction.opname, instruction.argval
-        if operation.endswith("_GLOBAL"):
+        if operation.endswith(("_GLOBAL", "_GLOBALS", "LOAD_NAME")):  # The last two are in a class.
             variables.add(name)
         elif operation.endswith(("_ATTR", "_METHOD")):
             attributes.add(name)
