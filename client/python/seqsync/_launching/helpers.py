@@ -57,6 +57,7 @@ class Greeting(NamedTuple):
     rank: int
     size: int
     store: int  # the descriptor of the file in which the ranks meet
+    log: int  # that of the script's standard error
     search_path: list[str]
 
 
@@ -74,7 +75,7 @@ class _Helper:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
-                pass_fds=(greeting.store, theirs.fileno()),
+                pass_fds=(greeting.store, greeting.log, theirs.fileno()),
                 start_new_session=True,  # Ctrl-C is for the script alone.
             )
         self.channel.send(pickle.dumps(greeting))
@@ -157,8 +158,10 @@ class Helpers:
 
     def _run(self, gpus: Sequence[str]) -> None:
         try:
-            for rank, gpu in enumerate(gpus, start=1):
-                self._all.append(_Helper(gpu, Greeting(rank, self.size, self.store, sys.path)))
+            with open(os.dup(2), "wb") as log:
+                for rank, gpu in enumerate(gpus, start=1):
+                    greeting = Greeting(rank, self.size, self.store, log.fileno(), sys.path)
+                    self._all.append(_Helper(gpu, greeting))
         except OSError as error:
             self.give_up(f"a helper cannot start ({error})")
         self._have_started.set()

@@ -64,10 +64,13 @@ def test_compiled_layers(place, machine):
 @pytest.mark.cases(prerelease=["2-gpus", "4-gpus"])
 @on(CPUS, GPUS, FOUR_GPUS)
 def test_trainer_trl_and_a_pipeline_with_its_vae(place, machine):
-    cases = compare(place, machine, "frameworks.py", "trainer", "trl", "pipeline", "generate")
+    turns = {"trainer": 5, "pipeline": 3}
+    if not machine.has_gpus:  # The mock cannot run the Triton kernel of TRL's loss.
+        turns["trl"] = 5
+    cases = compare(place, machine, "frameworks.py", *turns, "generate")
     (warning,) = cases.pop("generate").warnings
     assert "runs unsplit in generate" in warning
-    assert routes(cases) == {"trainer": (5, 0, []), "trl": (5, 0, []), "pipeline": (3, 0, [])}
+    assert routes(cases) == {name: (count, 0, []) for name, count in turns.items()}
 
 
 @pytest.mark.prerelease

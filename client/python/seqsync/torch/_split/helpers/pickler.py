@@ -9,6 +9,7 @@ The pickle has no values of large tensors. `Dump.storages` lists those for the g
 
 from __future__ import annotations
 
+import builtins
 import concurrent.futures
 import contextvars
 import enum
@@ -427,6 +428,7 @@ def _variables_of(name: str, paths: dict[str, object] | None) -> dict[str, Any]:
 def _new_function(
     code: types.CodeType, variables: dict[str, Any], name: str, cells: Any
 ) -> types.FunctionType:
+    variables.setdefault("__builtins__", builtins)  # Native code looks there before an import.
     return types.FunctionType(code, variables, name, None, cells)
 
 

@@ -7,6 +7,7 @@ import gc
 import importlib
 import os
 import pickle
+import traceback
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -42,7 +43,7 @@ def run(channel: Channel, greeting: Greeting, state: VariableState) -> None:
         torch.cuda.init()  # An offloaded model computes and draws there too.
     turn.become_rank(greeting.rank, greeting.size, LocalStore(f"/proc/self/fd/{greeting.store}"))
     routes.use_router(_ServingRouter)
-    _helpers.append(helper := _Helper(channel, state))
+    _helpers.append(helper := _Helper(channel, greeting, state))
     with contextlib.suppress(EOFError, ConnectionError):
         while True:  # It ends with the script.
             name, dropped, *arguments = channel.receive()
@@ -53,8 +54,9 @@ def run(channel: Channel, greeting: Greeting, state: VariableState) -> None:
 class _Helper:
     """Has a public method for each order."""
 
-    def __init__(self, channel: Channel, state: VariableState) -> None:
+    def __init__(self, channel: Channel, greeting: Greeting, state: VariableState) -> None:
         self._channel = channel
+        self._greeting = greeting
         self._state = state
         self._device = streams.device_of(torch.device("cpu"))
         self._copies: dict[int, copies.LoadedCopy] = {}  # by number, like the calls
@@ -92,6 +94,7 @@ class _Helper:
             finding.look_at([module], self._state)
             watching.watch_found(module, self._state)
         except Exception as error:
+            self._log(error)
             cause = f"{type(error).__name__}: {error}"
         self._channel.send(pickle.dumps(cause))
 
@@ -130,7 +133,16 @@ class _Helper:
         except turn.StaleCopyError:
             pass
         except (Exception, SystemExit) as error:
+            self._log(error)
             model.failures.abort(error)
+
+    def _log(self, error: BaseException) -> None:
+        """Shows a traceback for SEQSYNC_LOG=debug. All other output of a helper is dropped."""
+        if os.environ.get("SEQSYNC_LOG") == "debug" and not isinstance(error, Error):
+            trace = "".join(traceback.format_exception(error))
+            text = f"seqsync: helper {self._greeting.rank} has raised:\n{trace}"
+            with contextlib.suppress(OSError):
+                os.write(self._greeting.log, text.encode(errors="replace"))
 
     def _install(self, number: int | None) -> copies.LoadedCopy:
         if number != self._installed:
