@@ -69,16 +69,20 @@ def test_trainer_trl_and_a_pipeline_with_its_vae(place, machine):
         turns["trl"] = 5
     cases = compare(place, machine, "frameworks.py", *turns, "generate")
     (warning,) = cases.pop("generate").warnings
-    assert "runs unsplit in generate" in warning
+    assert "runs unsplit in calls with a cache" in warning
     assert routes(cases) == {name: (count, 0, []) for name, count in turns.items()}
 
 
 @pytest.mark.prerelease
 @on(GPUS, FOUR_GPUS)
 def test_offloaded_pipelines(place, machine):
-    names = "model_offload", "sequential_offload", "group_offload"
-    cases = compare(place, machine, "frameworks.py", *names, "float8")
-    assert routes(cases) == dict.fromkeys(names, (3, 0, [])) | {"float8": (4, 0, [])}
+    expected = {
+        "model_offload": (3, 0, []),
+        "sequential_offload": (3, 0, []),
+        "group_offload": (3, 1, []),  # Its first call finds the order of the layers.
+        "float8": (4, 0, []),
+    }
+    assert routes(compare(place, machine, "frameworks.py", *expected)) == expected
 
 
 @pytest.mark.prerelease

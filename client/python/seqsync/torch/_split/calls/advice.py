@@ -27,13 +27,15 @@ def before_step() -> None:
 
 
 def warn_of_cache(run: VariableState, module: nn.Module, inputs: Inputs) -> None:
-    """Tells a script for one GPU once that its helpers do not serve a long prompt."""
-    if not run.is_single or has_warned("cache"):
+    """Tells a script for one GPU once that its helpers do not serve such a long call."""
+    name = type(module).__name__
+    if not run.is_single or has_warned(("cache", name)):
         return
     if is_longer_than_prompt({k: x for k, x in inputs.items() if not is_cache(k, x)}):
         run.note_whole()
-        name = type(module).__name__
-        warn(f"{name} runs unsplit in generate, and in other calls with a KV cache", key="cache")
+        warn(
+            f"{name} runs unsplit in calls with a cache, such as those of generate", ("cache", name)
+        )
 
 
 def _report_small_calls() -> None:

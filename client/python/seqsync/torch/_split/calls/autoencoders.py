@@ -31,6 +31,7 @@ from seqsync.torch._split.calls import joining_facts
 from seqsync.torch._split.calls.joining_facts import thread
 from seqsync.torch._split.calls.routes import route
 from seqsync.torch._split.model.watched import MARK, WatchedModel
+from seqsync.torch._split.model.wrapped import VariableState
 from seqsync.torch._split.prediction.clips import Clip, MeasuredClips
 from seqsync.torch._split.sending.packing import pack
 
@@ -49,20 +50,14 @@ def is_video_vae(module: nn.Module) -> bool:
     return any(isinstance(x, nn.Conv3d) for x in module.modules())
 
 
-def load_if_offloaded(vae: nn.Module) -> None:
-    """Runs the hook of `enable_model_cpu_offload` now, as `encode` and `decode` first would."""
-    hook: Any = vars(vae).get("_hf_hook")
-    if (type(hook).__module__, type(hook).__name__) == ("accelerate.hooks", "CpuOffload"):
-        hook.pre_forward(vae)
-
-
-def may_take_turns(vae: nn.Module, args: Args, kwargs: Kwargs) -> bool:
+def may_take_turns(vae: nn.Module, args: Args, kwargs: Kwargs, run: VariableState) -> bool:
     """Returns whether a call has a clip on this rank's device, and seems to need no gradient."""
     inputs = _named(args, kwargs)
     x = _clip_in(inputs)
     if x is None or x.is_meta or x.device != streams.device_of(x.device) or not is_video_vae(vae):
         return False
-    if any(p.device != x.device for p in tree.parameters(vae)):  # a hook is going to move them
+    # A hook is going to move such weights. Only helpers follow that.
+    if not run.is_single and any(p.device != x.device for p in tree.parameters(vae)):
         return False
     if not torch.is_grad_enabled():
         return True
@@ -113,7 +108,7 @@ def offer(vae: nn.Module, part: nn.Module, method: Method, args: Args, kwargs: K
     copied = sum(x.nbytes for x in tensors_of(inputs).values())
     if nbytes / model.run.size() + copied > nbytes:  # With small tiles, a turn needs more.
         nbytes = 0
-    device = tree.device_of(vae, ())
+    device = tree.device_of(vae, tensors_of(inputs).values())
     call = joining_facts.VaeCall(
         part, nbytes, bool(clip.pixel_bytes), device, torch.is_grad_enabled()
     )

@@ -251,6 +251,7 @@ class _OrderingRouter(routes.Router):
         adopt(model)
         if why := self._why_whole(script):
             return self._alone(why)
+        _load_if_offloaded(self._module)
         try:
             obstacles.check_layers(self._module)
         except ObstacleError as obstacle:
@@ -414,6 +415,16 @@ class _OrderingRouter(routes.Router):
         copy.has_served = True
         model.count_call(self._module, call.passes.plan)
         return routes.Result(result)
+
+
+def _load_if_offloaded(module: nn.Module) -> None:
+    """Runs the hook of `enable_model_cpu_offload` now, as the call first would.
+
+    It also moves the previous model to the host, which frees memory here and on the helpers.
+    """
+    hook: Any = vars(module).get("_hf_hook")
+    if (type(hook).__module__, type(hook).__name__) == ("accelerate.hooks", "CpuOffload"):
+        hook.pre_forward(module)
 
 
 def _give_up(model: WatchedModel, state: CallState, error: Exception) -> ObstacleError:
