@@ -2,20 +2,18 @@
 
 import json
 import re
-from pathlib import Path
 
 import mock_gpu
 import pytest
 from support.processes import SEQCTL, finish, line, until
 
-from .running import CPUS, FOUR_GPUS, GPUS, collect, compare, on, routes, run, start, variables_for
+from .running import CPUS, FOUR_GPUS, GPUS, compare, on, routes, run, start
 
 pytestmark = [pytest.mark.slow, pytest.mark.prerelease]
 
 WITHOUT_VALUES = mock_gpu.settings(without_values=1, longest_index=250_000)
 
 
-@pytest.mark.cases(thorough=[])
 @on(GPUS, FOUR_GPUS)
 def test_a_call_that_fits_takes_a_turn_only_if_that_is_faster(place, machine):
     cases = run(
@@ -63,9 +61,17 @@ def test_seqctl_shows_the_turns(place, machine):
     process, _ = start(place, machine, f"single:{machine.size}", "failures.py", "waiting")
     assert line(process) == "trained"
     (socket,) = place.tmp.glob("seqsync-*/seqsync.sock")
-    for command in "jobs", "shards":
-        print(finish(place.start(SEQCTL, "--socket", socket, command))[0])
-    print(finish(place.start(SEQCTL, "--socket", socket, "jobs", "--json"))[0])
+
+    def ask(*command):
+        output, _ = finish(place.start(SEQCTL, *command, SEQSYNC_SOCKET=socket))
+        return output
+
+    until(lambda: json.loads(ask("jobs", "--json"))["jobs"][0]["step"] == 1, "the first step")
+    _, row = ask("jobs").splitlines()
+    name, state, _, ranks, *figures = row.split()
+    assert (state, ranks) == ("running", str(machine.size))
+    assert "100%" in figures  # of the batches were split
+    rows = re.findall(r"^ +(\d+) ", ask("shards", name), re.M)
+    assert rows == list(map(str, range(machine.size)))
     process.stdin.write(b"0\n")
     finish(process)
-    assert 0

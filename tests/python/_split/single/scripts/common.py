@@ -53,7 +53,7 @@ def clip(step=0):
 
 
 def train(model, before_step=lambda _: None, call=None, weights=None):
-    """Accumulates two clips for each update, which writes through `.data` as 8-bit optimizers do."""
+    """Accumulates two clips for each update, which writes through `.data` as 8-bit Adam does."""
     weights = weights or (lambda: list(model.parameters()))
     losses = []
     for step in range(STEPS):

@@ -123,7 +123,9 @@ def interrupted():
 
 
 def waiting():
-    train(Denoiser())
+    model = Denoiser()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    train(model, lambda step: step == 1 and optimizer.step())
     print("trained", flush=True)
     sys.exit(int(sys.stdin.readline()))
 
