@@ -87,7 +87,8 @@ class _Helper:
     def describe_end(self) -> str:
         status = self.process.returncode
         if status < 0:
-            return f"{self.name} was ended by {signal.Signals(-status).name}"
+            names = {x.value: x.name for x in signal.Signals}  # A real-time signal has none.
+            return f"{self.name} was ended by {names.get(-status, f'signal {-status}')}"
         lines = bytes(self.output).decode(errors="replace").splitlines()
         return f"{self.name} has ended with status {status}" + (f" ({lines[-1]})" if lines else "")
 

@@ -39,8 +39,8 @@ def test_the_script_goes_on_alone_if_a_helper_dies(place, moment, machine):
 @pytest.mark.prerelease
 @on(CPUS, GPUS, FOUR_GPUS)
 def test_turns_go_on_after_ctrl_c(place, machine):
-    cases = compare(place, machine, "failures.py", "interrupted")
-    assert routes(cases) == {"interrupted": (5, 0, [])}
+    cases = compare(place, machine, "failures.py", "interrupted", "interrupted_in_copy")
+    assert routes(cases) == {"interrupted": (5, 0, []), "interrupted_in_copy": (5, 0, [])}
 
 
 @pytest.mark.thorough

@@ -4,7 +4,7 @@ import pytest
 from _sharded.kernels.libraries import INSTALLED
 from support.processes import finish
 
-from .running import CPUS, FOUR_GPUS, GPUS, THREE_CPUS, compare, on, routes, variables_for
+from .running import CPUS, FOUR_GPUS, GPUS, THREE_CPUS, compare, on, routes, start, variables_for
 
 pytestmark = pytest.mark.slow
 
@@ -24,11 +24,18 @@ LOOPS = {
     "other_thread": (4, 0),
     "implicit_methods": (4, 0),
     "notebook": (4, 1),
+    "rearranged_weights": (4, 3),
+    "swapped_adapters": (4, 1),
+    "global_hook": (4, 0),
+    "replaced_weight": (4, 1),
+    "settings_in_backward": (4, 0),
 }
 # What the one warning of each case says
 WHOLE = {
+    "temporary_hook": "still needs the helpers' copy",
     "module_argument": "one of its arguments is a Identity",
     "network": "calls sendto",
+    "native_write": "calls connect",
     "file_in_backward": "writes a file",
     "derivative": "torch.autograd.grad repeats the call",
     "compiled_model": "compile each of its layers",
@@ -51,6 +58,17 @@ def test_what_runs_whole_says_so_once_and_has_its_effects_once(place, machine):
     cases = compare(place, machine, "loops.py", *WHOLE)
     for name, cause in WHOLE.items():
         assert [cause in x for x in cases[name].warnings] == [True], cases[name].log
+    assert cases["temporary_hook"].turns == 4
+
+
+@pytest.mark.prerelease
+@on(CPUS, GPUS, FOUR_GPUS)
+def test_a_repeat_that_has_other_outputs_is_refused(place, machine):
+    process, _ = start(
+        place, machine, f"single:{machine.size}", "loops.py", "changed_before_repeat"
+    )
+    _, log = finish(process, 1)
+    assert "UnsupportedError: an unsplit repeat of the call" in log
 
 
 @pytest.mark.prerelease

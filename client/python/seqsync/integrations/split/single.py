@@ -27,6 +27,7 @@ Method = Callable[..., Any]
 
 _GIVEN_GPUS = "_SEQSYNC_GPUS"  # has the user's visible GPUs, also in the child of a launcher
 _WORLD_SIZES = "WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS"
+_ENTRIES = "forward", "__call__", "_call_impl", "_wrapped_call_impl"  # of a module
 _PROCESSES_ON_CPUS = 2
 _PRELOADED_MAX = 64  # Python modules, whose orders a busy helper's socket can hold
 _NO_MODEL = (
@@ -225,12 +226,14 @@ class _SingleWrappers(Wrappers):
             from seqsync.torch._split.helpers import pickler
 
             pickler.note_compiled(compiled, model, options)
-            module = getattr(model, "__self__", model)
+            is_entry = getattr(model, "__name__", "") in _ENTRIES
+            module = getattr(model, "__self__", None) if is_entry else model
             if isinstance(module, sys.modules["torch.nn"].Module):
-                self._leave_whole(module, "it is compiled as a whole; compile each of its layers")
+                reason = "it is compiled as a whole; compile each of its layers"
+                self._leave_whole(module, reason, " unless it is a layer of another model")
         return compiled
 
-    def _leave_whole(self, module: Any, reason: str) -> None:
+    def _leave_whole(self, module: Any, reason: str, exception: str = "") -> None:
         from seqsync.torch._split.calls import finding, watching
 
         self._session.find_models()
@@ -238,4 +241,4 @@ class _SingleWrappers(Wrappers):
             watching.forget_found(module)
             self._session.note_whole()
             name = type(getattr(module, "module", module)).__name__
-            warn(f"{name} runs unsplit, since {reason}", key=reason)
+            warn(f"{name} runs unsplit{exception}, since {reason}", key=reason)

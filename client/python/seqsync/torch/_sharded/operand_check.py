@@ -36,9 +36,16 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from seqsync.errors import UnsupportedError
-from seqsync.torch._sharded.operand_log import LoggedNode, LoggedOperator, OperandLog, Unchanged
+from seqsync.torch._sharded.operand_log import (
+    LoggedNode,
+    LoggedOperator,
+    OperandLog,
+    Unchanged,
+    summary,
+)
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.memory import Download, finish_checksums, stack_checksums
 
@@ -290,6 +297,35 @@ class Operands:
             users=None if logged.users is None else [id(x.users) for x in logged.users],
             is_read=logged.is_read,
         )
+
+
+class ReturnedOutputs:
+    """Checks a whole repeat of a split call, whose log cannot be compared with that call's."""
+
+    def __init__(self, outputs: Sequence[Tensor]) -> None:
+        self._shapes = [x.shape for x in outputs if x.requires_grad]
+        self._summaries = self._summaries_of(outputs)
+
+    @staticmethod
+    def _summaries_of(outputs: Sequence[Tensor]) -> dict[int, Tensor]:
+        """Leaves out a lazy output, whose values are still in the shards, and an expanded one."""
+        trained = enumerate(x for x in outputs if x.requires_grad)
+        dense = ((i, x) for i, x in trained if type(x) is Tensor and x.layout == torch.strided)
+        return {i: y for i, x in dense if all(x.stride()) and isinstance(y := summary(x), Tensor)}
+
+    def check(self, outputs: Sequence[Tensor], arithmetic: Arithmetic, line: str) -> None:
+        if self._shapes != [x.shape for x in outputs if x.requires_grad]:
+            return  # An output is a view of another in only one of the passes.
+        is_rough = arithmetic.has_16_bits or arithmetic.has_choices or arithmetic.is_compiled
+        limit = _OUTPUT_LIMITS["16 bits" if is_rough else "tf32"]
+        repeated = self._summaries_of(outputs)
+        for i in self._summaries.keys() & repeated.keys():
+            x, y = (each[i].double().cpu().numpy() for each in (repeated, self._summaries))
+            if x.shape == y.shape and not _are_near(x, y, limit, _LEAST_OUTPUT_NORM):
+                raise UnsupportedError(
+                    f"an unsplit repeat of the call at {line} has other outputs, so the call "
+                    f"depends on something that it or the script changes; {_REMEDY}"
+                )
 
 
 def _comparable(x: _Entry, y: _Entry) -> tuple[_Entry, _Entry]:

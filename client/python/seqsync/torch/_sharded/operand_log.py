@@ -19,7 +19,7 @@ import sys
 import threading
 import weakref
 import zlib
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from types import FrameType
 from typing import Any, NamedTuple, TypeVar
 
@@ -109,11 +109,13 @@ class Unchanged(NamedTuple):
 class OperandLog:
     """The operators of one pass. That of a backward pass gets the log of its `forward` pass.
 
-    Weights usually need no entry. If only those with the ids `compared` are known to be equal on
-    all ranks, the others get a checksum.
+    Weights usually need no entry. With helpers, `compared` has the names of those that are equal
+    on all ranks, by their id. The log then has such a name, or else a checksum.
     """
 
-    def __init__(self, forward: OperandLog | None = None, compared: Set[int] | None = None) -> None:
+    def __init__(
+        self, forward: OperandLog | None = None, compared: Mapping[int, str] | None = None
+    ) -> None:
         self._forward = forward
         self._compared = compared
         self.entries: list[LoggedOperator] = []
@@ -278,8 +280,8 @@ class OperandLog:
                 self._describe_tensor(x, entry)
             elif kind is nn.Parameter:
                 self.weights.add(id(x))
-                if self._compared is not None and id(x) not in self._compared:
-                    self._describe_weight(x, entry)
+                if self._compared is not None:
+                    self._describe_weight(x, self._compared.get(id(x)), entry)
             elif kind in _NUMBERS or (kind is str and is_constant(x)):
                 entry.numbers.append(x)
             elif kind is tuple or kind is list:
@@ -299,8 +301,8 @@ class OperandLog:
             return
         if isinstance(base := compat.base_of(x), nn.Parameter):  # weights.py compares those
             self.weights.add(id(base))
-            if self._compared is not None and id(base) not in self._compared:
-                self._describe_weight(x, entry)
+            if self._compared is not None:
+                self._describe_weight(x, self._compared.get(id(base)), entry)
             return
         self.plain.add(id(base))
         key = x.storage_offset(), x.shape, x.stride(), x.dtype, compat.write_count(x)
@@ -313,7 +315,10 @@ class OperandLog:
         entry.numbers.append(tuple(x.shape))
         entry.tensors.append(positions[key])
 
-    def _describe_weight(self, p: Tensor, entry: LoggedOperator) -> None:
+    def _describe_weight(self, p: Tensor, name: str | None, entry: LoggedOperator) -> None:
+        if name is not None:  # An alias such as `self.active_head` may lead to another weight.
+            entry.numbers.append(name)
+            return
         entry.tensors.append(len(self.summaries))
         self.skipped_axes.append(())
         self.summaries.append(compat.unrecorded(start_checksum)(p))

@@ -1,5 +1,6 @@
 """Loops in which a helper dies, or a signal comes. The plain run has no helper to lose."""
 
+import contextlib
 import os
 import signal
 import sys
@@ -120,6 +121,22 @@ def interrupted():
     MOMENT["now"] = ""
     model.calls = 0
     return train(model)
+
+
+def interrupted_in_copy():
+    from seqsync.torch._split.helpers import copies
+
+    dump = copies.dump
+
+    def interrupt_first(*args):
+        copies.dump = dump
+        os.kill(os.getpid(), signal.SIGINT)
+        return dump(*args)
+
+    copies.dump = interrupt_first
+    with contextlib.suppress(KeyboardInterrupt), torch.no_grad():
+        Denoiser()(common.clip())
+    return train(Denoiser())
 
 
 def waiting():

@@ -1,10 +1,12 @@
 """Plain loops, which change their model or its surroundings in some way."""
 
 import code
+import contextlib
 import dataclasses
 import functools
 import os
 import socket
+import sqlite3
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -284,7 +286,112 @@ def notebook():
     return train(model, lambda step: console.runsource(cells.get(step, "pass") + "\n"))
 
 
+class WithHeads(Denoiser):
+    def __init__(self):
+        super().__init__()
+        self.heads = nn.ModuleList(nn.Linear(8, 8).to(DEVICE) for _ in range(2))
+        self.active = self.heads[0]
+
+    def forward(self, x):
+        return self.active(super().forward(x))
+
+
+@torch.no_grad()
+def rearranged_weights():
+    """Between the calls, only an alias, a storage or some strides change."""
+    model = WithHeads()
+    first, second = (block.out.weight for block in model.blocks)
+    second.data = first.data
+    outputs = [model(clip())]
+    model.active = model.heads[1]
+    outputs.append(model(clip()))
+    second.data = second.data + 0.1
+    outputs.append(model(clip()))
+    first.data = first.data.t().contiguous().t()
+    outputs.append(model(clip()))
+    return {"outputs": torch.cat(outputs)}
+
+
+def replaced_weight():
+    model = Denoiser()
+    replaced = model.last.bias  # as an optimizer keeps it
+
+    def change(step):
+        if step == 2:
+            model.last.bias = nn.Parameter(torch.ones_like(replaced))
+
+    return train(model, change)
+
+
+class ScaledBySetting(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad * (2 if torch.backends.cudnn.benchmark else 1)
+
+
+class WithSetting(Block):
+    def forward(self, x):
+        return ScaledBySetting.apply(super().forward(x))
+
+
+def settings_in_backward():
+    import seqsync.torch
+
+    seqsync.torch.register_rule(ScaledBySetting, "... -> ...")
+    torch.backends.cudnn.benchmark = True
+    results = train(Denoiser(WithSetting))
+    torch.backends.cudnn.benchmark = False
+    return results
+
+
+class Adapter(nn.Linear):
+    def hook(self, _module, _inputs, output):
+        return output + self(output)
+
+
+def swapped_adapters():
+    """They lie beside the model, and exchange their blocks."""
+    model = Denoiser()
+    adapters = nn.ModuleList(Adapter(16, 16).to(DEVICE) for _ in model.blocks)
+    handles = []
+
+    def change(step):
+        if step in (0, 2):
+            while handles:
+                handles.pop().remove()
+            pairs = zip(model.blocks, adapters[::-1] if step else adapters, strict=True)
+            handles.extend(block.register_forward_hook(x.hook) for block, x in pairs)
+
+    return train(model, change, weights=lambda: [*model.parameters(), *adapters.parameters()])
+
+
+def global_hook():
+    def hook(module, _inputs, output):
+        return 2 * output if isinstance(module, Block) else None
+
+    with nn.modules.module.register_module_forward_hook(hook):
+        return train(Denoiser())
+
+
 # These run whole.
+
+
+def temporary_hook():
+    """The second call would need a new copy, while the first still needs the present one."""
+    model = Denoiser()
+
+    def call(x):
+        with model.blocks[0].register_forward_hook(functools.partial(scaled_output, factor=2)):
+            output = model(x)
+        with torch.no_grad():
+            target = model(x)
+        return output - target
+
+    return train(model, call=call)
 
 
 def module_argument():
@@ -308,6 +415,22 @@ def network():
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).sendto(b"end", "listener")
         messages = len(list(iter(lambda: listener.recv(8), b"end")))
     return {"outputs": torch.cat(outputs), "messages": torch.tensor(messages)}
+
+
+class Recording(Block):
+    def forward(self, x):
+        with contextlib.closing(sqlite3.connect("calls.db", isolation_level=None)) as database:
+            database.execute("insert into calls values (1)")
+        return super().forward(x)
+
+
+def native_write():
+    with contextlib.closing(sqlite3.connect("calls.db", isolation_level=None)) as database:
+        database.execute("create table calls (number)")
+        results = train(Denoiser(Recording, depth=1))
+        (rows,) = database.execute("select count(*) from calls").fetchone()
+    os.remove("calls.db")
+    return results | {"rows": torch.tensor(rows)}
 
 
 def file_in_backward():
@@ -335,6 +458,23 @@ def data_parallel():
     results = train(model, call=lambda x: wrapped(x.cpu()).to(DEVICE))
     distributed.destroy_process_group()
     return results
+
+
+# This one gets an error.
+
+
+class Amplified(Block):
+    def forward(self, x):
+        return super().forward(x) * float(os.environ["AMPLITUDE"])
+
+
+def changed_before_repeat():
+    os.environ["AMPLITUDE"] = "1"
+    loss = Denoiser(Amplified)(clip()).square().mean()
+    os.environ["AMPLITUDE"] = "2"
+    loss.backward(retain_graph=True)
+    loss.backward()
+    return {}
 
 
 if __name__ == "__main__":

@@ -106,8 +106,8 @@ class Reads(Handshakes):
                 if _is_unanimous(self._handshake(Intent.USE, digest, request)):
                     return True
                 _apply_pending()
-        # A discarded pass may lack the owner's values, which is no fault of the script.
-        if not (running.turn and running.turn.is_discarded):
+        # A discarded pass or a helper may lack the owner's values, which is no fault of the script.
+        if not (running.turn and (running.turn.is_discarded or running.turn.has_helpers)):
             self._warn_of_gather(operands[0])
         return False
 

@@ -10,6 +10,7 @@ import functools
 import sys
 import types
 import zlib
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -32,7 +33,8 @@ LibraryPatch = tuple[object, str, object]  # a class or a Python module, a name,
 
 _BUCKET_BYTES = 1 << 24
 _SMALL_BYTES = 1 << 20  # Up to this size, tensors travel together in a bucket.
-_OF_PYTORCH = "torch", "torch.nn.functional", "torch.utils.checkpoint"
+_OF_PYTORCH = "torch", "torch.nn.functional", "torch.nn.modules.module", "torch.utils.checkpoint"
+_HAS_OWN_HOOK = "_global_forward_pre_hooks"  # Each rank keeps this table; see `input_hook`.
 
 
 class _Contents(NamedTuple):
@@ -64,13 +66,13 @@ def _patches_of_libraries(reach: Reach) -> Iterator[LibraryPatch]:
     near = {kind.__module__ for kind in kinds}
     for owner, name in owners.items():
         for key, x in list(vars(owner).items()):
-            if _is_foreign(x, name, is_any_package=name in near):
+            if key != _HAS_OWN_HOOK and _is_foreign(x, name, is_any_package=name in near):
                 yield owner, key, x
 
 
 def _is_foreign(x: Any, owner: str, is_any_package: bool) -> bool:
     """Returns whether `x` is a function of the script, or else of another package than `owner`."""
-    if type(x) is dict:  # a registry, as of attention functions
+    if type(x) in (dict, OrderedDict):  # a registry, as of attention functions or global hooks
         functions = (y for y in list(x.values()) if type(y) is types.FunctionType)
         return any(map(pickler.is_of_script, functions))
     while type(x) in (functools.partial, staticmethod, classmethod):
@@ -92,14 +94,16 @@ class LoadedCopy:
         self.storages = self._loaded.storages
 
     def install(self) -> contextlib.ExitStack:
-        """Puts the script's variables and patches in place. The result undoes the patches.
+        """Puts the script's variables and patches in place. The result undoes that.
 
         Each copy has its own, since one variable may lead to the modules of two copies.
         """
+        stack = contextlib.ExitStack()
         for variables, name, value in self._loaded.variables:
+            if name != "__name__":
+                stack.callback(variables.pop, name, None)
             variables[name] = value
         custom.register_all(self._contents.rules)
-        stack = contextlib.ExitStack()
         for owner, name, value in self._contents.patches:
             if vars(owner).get(name) is not value:
                 stack.enter_context(patched(owner, name, value))
@@ -141,17 +145,31 @@ def weights_of(reach: Reach) -> dict[str, Tensor]:
     return named
 
 
-def outline(reach: Reach, weights: dict[str, Tensor]) -> int:
-    """Returns a checksum of all that a turn cannot lend, such as classes, functions and hooks."""
+def outline(reach: Reach, weights: dict[str, Tensor], leaves: Sequence[Tensor]) -> int:
+    """Returns a checksum of all that a turn cannot lend, such as classes, functions and hooks.
+
+    The ranks sum the gradients of the `leaves` by their positions.
+    """
+    names = {id(x): name for name, x in weights.items()}
     # A block swapper has modes, which the script sets between two calls.
     modes = [x for each in reach.machines for x in vars(each).values() if type(x) is bool]
     parts = (
         [type(x).__qualname__ for x in reach.modules],
         [(name, type(x).__name__, x.shape, x.dtype, x.device) for name, x in weights.items()],
+        list(_layouts(weights)),
+        [names.get(id(x)) for x in leaves],
         sorted((path, _kind_of(x)) for path, x in reach.visited),
         modes,
     )
     return zlib.crc32(repr(parts).encode())
+
+
+def _layouts(weights: dict[str, Tensor]) -> Iterator[object]:
+    """Yields the strides of each weight, and the first weight that has the same storage."""
+    first_users: dict[torch.UntypedStorage, str] = {}
+    for name, x in weights.items():
+        if is_dense(x):
+            yield x.stride(), first_users.setdefault(x.untyped_storage(), name)
 
 
 def _kind_of(x: Any) -> str:

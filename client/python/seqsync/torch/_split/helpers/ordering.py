@@ -8,7 +8,7 @@ import itertools
 import os
 import threading
 import weakref
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -19,6 +19,7 @@ from seqsync import _session
 from seqsync._launching.helpers import Helpers
 from seqsync._launching.local_store import LocalStore
 from seqsync._messages import format_size
+from seqsync._patching import patched
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import jobs, streams
 from seqsync.torch._core.structure import tensors_of
@@ -39,8 +40,8 @@ from seqsync.torch._split.prediction.planner import TurnPlan
 from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.sending.packing import Packed, pack
 from seqsync.torch._split.state.reach import Reach
-from seqsync.torch._split.turns import request
-from seqsync.torch._split.turns.passes import NeedsAllBatches
+from seqsync.torch._split.turns import request, threads
+from seqsync.torch._split.turns.passes import NeedsAllBatches, Passes
 from seqsync.torch._split.waiting import obstacles, signals
 from seqsync.torch._split.waiting.obstacles import CannotUndoError, Inside, ObstacleError
 from seqsync.torch._split.waiting.offers import OfferResult
@@ -59,6 +60,20 @@ class _Copy(turn.KnownCopy):
         super().__init__(number)
         self.classes = set(classes)
         self.gpu_bytes = gpu_bytes
+        self.calls: weakref.WeakSet[_OrderedCall] = weakref.WeakSet()
+
+    def check_replaceable(self) -> None:
+        """Raises if a backward pass still needs this copy. The new call then runs whole."""
+        if lines := [x.passes.line for x in self.calls if x.awaits_backward]:
+            raise _CopyInUseError(
+                Reason.UNSUPPORTED,
+                f"its modules, hooks or functions have changed since the call at {min(lines)}, "
+                "whose backward pass still needs the helpers' copy; call backward() first",
+            )
+
+
+class _CopyInUseError(ObstacleError):
+    """Ends an attempt before its turn, and leaves the job as it is."""
 
 
 class _Script:
@@ -68,15 +83,14 @@ class _Script:
         self.helpers = helpers
         self.has_gpus = has_gpus
         self.splits_trials = splits_trials
-        self.lock = (
-            threading.RLock()
-        )  # Any thread may call a model, but the helpers need one order.
+        self.lock = threading.RLock()  # Any thread may call a model; the helpers need one order.
         self.numbers = itertools.count()  # of copies and calls
         self.copies: weakref.WeakKeyDictionary[WatchedModel, _Copy] = weakref.WeakKeyDictionary()
-        self._counts: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
+        self._counts: Counter[str] = Counter()  # of the copies so far, by the model's class
         self._dropped: deque[int] = deque()  # which the helpers still have
         self._environment: dict[str, str] = {}  # as they have it
         self._is_rank = False
+        self.is_interrupted = False
 
     def order(self, name: str, *arguments: object) -> None:
         dropped = [self._dropped.popleft() for _ in range(len(self._dropped))]
@@ -87,11 +101,13 @@ class _Script:
         weakref.finalize(owner, self._dropped.append, number)
 
     def process(self) -> ScriptProcess:
+        folder = os.getcwd()
         environment = dict(os.environ)
         has_changed = environment != self._environment
         self._environment = environment
         sent = environment if has_changed else None
-        return ScriptProcess(sent, os.getcwd(), self.threads(), training.steps)
+        settings = orders.ProcessSettings.present()
+        return ScriptProcess(sent, folder, self.threads(), training.steps, settings)
 
     def threads(self) -> int:
         """Returns those of each rank in a turn. On CPUs, the ranks share the cores."""
@@ -108,6 +124,8 @@ class _Script:
             except BaseException as error:
                 if not isinstance(error, Exception):  # The ranks may be in different collectives.
                     self.helpers.give_up(f"a turn was ended by {type(error).__name__}")
+                    with patched(self, "is_interrupted", True):
+                        threads.on_worker(torch.device("cpu"), lambda: None)  # It may be in a pass.
                 raise
             finally:
                 signals.deliver()
@@ -161,11 +179,12 @@ class _Script:
                 f"each helper holds more than the weights of {name}: its code can reach "
                 f"{format_size(nbytes - own)} of other tensors, as through a hook or a reference"
             )
-        self._counts[model.module] = count = self._counts.get(model.module, 0) + 1
-        if count > _USUAL_COPIES:
+        self._counts[name] += 1
+        if self._counts[name] > _USUAL_COPIES:
             model.say_once(
                 f"the helpers keep needing new copies of {name}, which takes time. Between its "
-                "calls, the script changes its modules, hooks or devices, or a value of a library"
+                "calls, the script changes its modules, hooks or devices, or a value of a library, "
+                "or it calls another model that shares a module with this one"
             )
 
     def _open(self, model: WatchedModel, number: int, storages: list[torch.Tensor]) -> None:
@@ -349,7 +368,9 @@ class _OrderingRouter(routes.Router):
                 outcome = self._attempt(script, order, arguments)
         if isinstance(outcome, routes.Result):
             return outcome
-        self._model.failures.obstacles.add(self._module, outcome, self._state.is_obstacle_lasting)
+        if not isinstance(outcome, _CopyInUseError):  # which says nothing about later calls
+            is_lasting = self._state.is_obstacle_lasting
+            self._model.failures.obstacles.add(self._module, outcome, is_lasting)
         raise outcome
 
     def _attempt(
@@ -359,14 +380,17 @@ class _OrderingRouter(routes.Router):
         state = self._state
         has_served = False
         try:
-            copy = self._copy(script, arguments)
+            copy = self._copy(script)
             has_served = copy.has_served
-            return self._run_turn(script, copy, order, arguments)
-        except turn.StaleCopyError:
+            with contextlib.suppress(turn.StaleCopyError):
+                return self._run_turn(script, copy, order, arguments)
+            copy.check_replaceable()
             script.drop_copy(self._model)
             obstacle = ObstacleError(
                 Reason.NEW_COPY, "its modules, functions or shapes have changed"
             )
+        except _CopyInUseError as error:
+            obstacle = _CopyInUseError(*error.why)
         except Exception as error:
             obstacle = _give_up(self._model, state, error)
             if isinstance(error, CannotUndoError) or state.phase is Phase.ENDED:
@@ -378,7 +402,7 @@ class _OrderingRouter(routes.Router):
             state.move_to(Phase.NEW)
         return obstacle
 
-    def _copy(self, script: _Script, arguments: Packed) -> _Copy:
+    def _copy(self, script: _Script) -> _Copy:
         """Returns the helpers' copy of the model, after sending one if necessary."""
         script.helpers.check()
         script.drop_offloaded_copies(self._model)
@@ -386,6 +410,8 @@ class _OrderingRouter(routes.Router):
         classes = [x for x in referred if isinstance(x, type) or hasattr(x, "__code__")]
         copy = script.copies.get(self._model)
         if copy is None or not copy.classes.issuperset(classes):
+            if copy:
+                copy.check_replaceable()
             reach = Reach(self._module, follows_weak_references=True)
             if cause := reach.obstacle or (reach.outlet and f"it may write to a {reach.outlet}"):
                 raise ObstacleError(Reason.UNSUPPORTED, cause)
@@ -407,6 +433,7 @@ class _OrderingRouter(routes.Router):
         self.log(CallRoute.TURN, Why(state.fit_reason))
         call = _OrderedCall(*prepared)
         script.drop_with(call, number)
+        copy.calls.add(call)
         try:
             result = call.run()
         except BaseException:
@@ -453,12 +480,33 @@ def _give_up(model: WatchedModel, state: CallState, error: Exception) -> Obstacl
 class _OrderedCall(turn.HelpedCall):
     """Orders its own backward pass."""
 
+    def __init__(self, passes: Passes, reach: Reach) -> None:
+        super().__init__(passes, reach)
+        self._step = training.steps
+        self._layers = self._present_layers()
+
+    def _present_layers(self) -> list[tuple[str, nn.Module]]:
+        return list(tree.named_modules(self._request.module, ""))
+
+    @property
+    def awaits_backward(self) -> bool:
+        """After a step of the optimizer, a script no longer differentiates an earlier call."""
+        is_open = self.state.phase is Phase.RELEASED and not self._has_had_backward
+        return is_open and self._request.has_gradients and self._step == training.steps
+
     def backward(self, grads: Grads) -> Grads:
         with _scripts[0].ordering():
             return super().backward(grads)
 
     def _check_repeatable_whole(self, reason: str) -> None:
         super()._check_repeatable_whole(reason)
+        if _scripts[0].is_interrupted:
+            raise Error("the script has left its backward pass")
+        if self._layers != self._present_layers():
+            raise UnsupportedError(
+                f"the call at {self.passes.line} must be repeated unsplit, since {reason}. But "
+                "the script has changed the model's layers since; do that after backward()"
+            )
         self.placement.restore()
 
     def _why_alone_in_backward(self) -> str | None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import builtins
 import concurrent.futures
+import contextlib
 import contextvars
 import enum
 import functools
@@ -253,7 +254,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             "__doc__",
             "__dict__",
         )
-        state = {name: getattr(function, name) for name in (*names, "__annotations__")}
+        state = {name: getattr(function, name) for name in names}
+        with contextlib.suppress(NameError):  # Python 3.14 evaluates them only now.
+            state["__annotations__"] = function.__annotations__
         arguments = function.__code__, namespace, function.__name__, function.__closure__
         return _new_function, arguments, state, None, None, _set_attributes
 

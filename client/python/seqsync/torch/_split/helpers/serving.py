@@ -35,6 +35,7 @@ class ScriptProcess(NamedTuple):
     folder: str
     threads: int  # on the CPU
     steps: int  # of its optimizers, for `seqctl`
+    settings: orders.ProcessSettings
 
 
 def run(channel: Channel, greeting: Greeting, state: VariableState) -> None:
@@ -44,6 +45,7 @@ def run(channel: Channel, greeting: Greeting, state: VariableState) -> None:
     turn.become_rank(greeting.rank, greeting.size, LocalStore(f"/proc/self/fd/{greeting.store}"))
     routes.use_router(_ServingRouter)
     _helpers.append(helper := _Helper(channel, greeting, state))
+    gc.freeze()  # Dropping a copy needs a collection, which would visit all libraries.
     with contextlib.suppress(EOFError, ConnectionError):
         while True:  # It ends with the script.
             name, dropped, *arguments = channel.receive()
@@ -73,6 +75,8 @@ class _Helper:
                 gc.collect()
 
     def _drop_copy(self, number: int) -> None:
+        if number == self._installed:  # A variable may lead to the model.
+            self._install(None)
         module = self._copies.pop(number).module
         self._calls = {key: x for key, x in self._calls.items() if x[-1] != number}
         if model := vars(module).get(MARK):
@@ -82,6 +86,8 @@ class _Helper:
     def preload(self, name: str) -> None:
         with contextlib.suppress(Exception):  # If a copy needs the module, loading that fails too.
             importlib.import_module(name)
+        if not self._copies:
+            gc.freeze()
 
     def load(self, number: int, process: ScriptProcess, data: bytes) -> None:
         """Answers with the cause of a failure, or with an empty text."""
@@ -90,7 +96,8 @@ class _Helper:
             _adopt(process)
             self._install(None)
             self._copies[number] = copies.LoadedCopy(data)
-            module = self._install(number).module
+            self._install(number)
+            module = self._copies[number].module
             finding.look_at([module], self._state)
             watching.watch_found(module, self._state)
         except Exception as error:
@@ -144,13 +151,12 @@ class _Helper:
             with contextlib.suppress(OSError):
                 os.write(self._greeting.log, text.encode(errors="replace"))
 
-    def _install(self, number: int | None) -> copies.LoadedCopy:
+    def _install(self, number: int | None) -> None:
         if number != self._installed:
             self._patches.close()
             self._installed = number
             if number is not None:
                 self._patches = self._copies[number].install()
-        return self._copies.get(number)  # type: ignore[arg-type,return-value]
 
 
 _helpers: list[_Helper] = []  # that of this process
@@ -166,6 +172,7 @@ def _adopt(process: ScriptProcess) -> None:
     if process.threads != torch.get_num_threads():
         torch.set_num_threads(process.threads)
     training.steps = process.steps
+    process.settings.apply()
 
 
 class _ServingRouter(routes.Router):

@@ -87,7 +87,7 @@ class _Report(NamedTuple):
     """Holds what a rank tells the others before a turn. Only the script fills in all fields."""
 
     outline: int
-    accepted: set[tuple[int, ...]] | None = None
+    accepted: tuple[int, ...] | None = None
     trainable: bytes = b""  # a flag for each weight
     written: Sequence[str] = ()  # see `copies.refresh`
     nbytes: int = 0  # of the arguments
@@ -100,24 +100,23 @@ class KnownCopy:
         self.number = number
         self.has_served = False
         # The ranks' outlines, where they have differed although the copy was new, by the module
-        self._accepted: dict[str, set[tuple[int, ...]]] = {}
-        self._stamps: dict[int, int] = {}  # the writes to each offloaded weight, by its id
+        self._accepted: dict[str, tuple[int, ...]] = {}
+        # The writes to each offloaded weight, by id. A weak reference would stop `swap_tensors`.
+        self._stamps: dict[int, int] = {}
 
     def written(self, weights: dict[str, Tensor]) -> list[str]:
         """Returns the weights in host memory that have been written since the last call."""
         stamps = {name: compat.write_count(x) for name, x in weights.items() if x.is_cpu}
-        names = [
-            k for k, count in stamps.items() if self._stamps.get(id(weights[k]), count) != count
-        ]
+        names = [k for k, n in stamps.items() if self._stamps.get(id(weights[k]), n) != n]
         self._stamps |= {id(weights[name]): count for name, count in stamps.items()}
         return names
 
-    def accepted(self, name: str) -> set[tuple[int, ...]] | None:
+    def accepted(self, name: str) -> tuple[int, ...] | None:
         """Returns None if any outlines are accepted, since the copy is new."""
-        return self._accepted.get(name, set()) if self.has_served else None
+        return self._accepted.get(name, ()) if self.has_served else None
 
     def accept(self, name: str, outlines: tuple[int, ...]) -> None:
-        self._accepted[name] = {outlines}
+        self._accepted[name] = outlines
 
 
 class HelpedCall(CallInTurns):
@@ -158,7 +157,8 @@ def prepare(
     copies.settle(reach)
     weights = copies.weights_of(reach)
     name = model.name_of(call.module)
-    own = _Report(copies.outline(reach, weights))
+    leaves = model.weights.leaves() if torch.is_grad_enabled() else []
+    own = _Report(copies.outline(reach, weights, leaves))
     if group.rank == 0:
         trainable = bytes(x.requires_grad for x in reach.weights.values())
         nbytes = sum(x.nbytes for x in arguments.tensors)
@@ -167,7 +167,7 @@ def prepare(
     script = reports[0]
     outlines = tuple(x.outline for x in reports)
     if len(set(outlines)) > 1:
-        if script.accepted is not None and outlines not in script.accepted:
+        if script.accepted not in (None, outlines):
             raise StaleCopyError
         copy.accept(name, outlines)
 

@@ -18,6 +18,7 @@ from torch import Tensor
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._internals import compat
+from seqsync.torch._sharded.operand_check import ReturnedOutputs
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward.gradients import Between, Grads
 from seqsync.torch._split.model import failures
@@ -214,6 +215,9 @@ class CallInTurns:
         self._has_other_masks = self._has_drawn_other_masks()
         outcome, passes.outcome = passes.outcome, None
         assert outcome
+        is_like_whole = request.options.needs_padding and not self._has_other_masks
+        if self.is_optional and is_like_whole and not request.is_derivative:
+            request.returned = ReturnedOutputs(outcome.tensors)
         with torch.set_grad_enabled(request.has_gradients):
             apply = compat.raw_apply(_Node)
             tensors = apply(self, outcome.tensors, self.anchor, *request.differentiable)

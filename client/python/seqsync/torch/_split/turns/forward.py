@@ -120,6 +120,8 @@ class ForwardPass:
         written = [i for i, x in enumerate(arguments.tensors) if compat.write_count(x) != counts[i]]
         results = Results(turn.group, value, edits, given, written, replace_cache, turn.owner)
         self._check_results(results, value)
+        if request.returned and not turn.is_split:
+            request.returned.check(results.tensors, self._model.arithmetic, self._model.line)
         gaps.check_views(results.tensors, arguments.tensors, owner_state.gaps)
         del value
 

@@ -26,6 +26,7 @@ from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._sharded.interop import new_memory
+from seqsync.torch._sharded.operand_check import ReturnedOutputs
 from seqsync.torch._sharded.operand_log import OperandLog
 from seqsync.torch._sharded.unseen_writes import UnseenWrites
 from seqsync.torch._split.backward.fsdp1_turns import Fsdp1Call
@@ -220,6 +221,7 @@ class Request:
         self.options = options
         self.has_gradients = torch.is_grad_enabled()
         self.has_run = False  # this rank's own forward pass has begun once
+        self.returned: ReturnedOutputs | None = None  # if a whole pass may repeat the split one
         self.may_fill_arguments = False  # with a hook, in this rank's own backward pass
         self.inner_outputs = InnerOutputs()  # once the script has them
         self.unseen_writes = UnseenWrites()  # likewise
@@ -310,7 +312,8 @@ class Request:
     def new_log(self, forward: OperandLog | None = None) -> OperandLog:
         """Returns the log for a pass. With helpers, it reads each weight that was not refreshed."""
         reach = self.options.refreshed
-        return OperandLog(forward, set(map(id, reach.weights.values())) if reach else None)
+        names = {id(p): name for name, p in reach.weights.items()} if reach else None
+        return OperandLog(forward, names)
 
     @property
     def is_derivative(self) -> bool:

@@ -185,6 +185,7 @@ class Turn:
             stop=writes.stop,
             only_measures=request.options.only_measures,
             is_discarded=is_discarded,
+            has_helpers=model.run.is_single,
         )
         self._put_weights_in_place()
         with contextlib.ExitStack() as stack:
