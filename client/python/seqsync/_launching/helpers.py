@@ -204,6 +204,10 @@ class Helpers:
         self.loss = "this process is a forked child of the script"
 
 
+def is_helper() -> bool:
+    return sys.orig_argv[1:3] == ["-c", _MAIN]
+
+
 def connect_to_script() -> tuple[Channel, Greeting]:
     """Begins the program of a helper."""
     script, descriptor = map(int, sys.argv[1:])

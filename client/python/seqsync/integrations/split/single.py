@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import multiprocessing
 import os
 import re
@@ -43,20 +44,38 @@ def is_wanted(value: str) -> bool:
 
 
 def install(value: str, on_use: Callable[[], None], on_message: Callable[[], None]) -> SingleRun:
-    """Shows the script one GPU. With more, Trainer would multiply its batch by their number."""
-    for name in _WORLD_SIZES:
-        _check_one_process(value, os.environ.get(name) or "1")
+    confine(value)
     run = SingleRun(value, on_use, on_message)
     _runs.append(run)
     if run.may_split:
         _nccl.order_launches()
         _nccl.survive_lost_ranks()
+    _SingleWrappers(run).install()
+    return run
+
+
+def confine(value: str) -> None:
+    """Shows the script one GPU. With more, Trainer would multiply its batch by their number."""
+    for name in _WORLD_SIZES:
+        _check_one_process(value, os.environ.get(name) or "1")
     if _GIVEN_GPUS not in os.environ:
         os.environ[_GIVEN_GPUS] = os.environ.get(VISIBLE, "all")
         os.environ[VISIBLE] = os.environ.get(VISIBLE, "0").split(",")[0]
-    _patches.new_default_group.wrap(run.init_process_group)
-    _SingleWrappers(run).install()
-    return run
+    _patches.new_default_group.wrap(functools.partial(_init_process_group, value))
+
+
+def show_all_gpus(environment: dict[str, str]) -> None:
+    """Undoes `confine` in the `environment` of a child."""
+    if (given := environment.pop(_GIVEN_GPUS, None)) == "all":
+        environment.pop(VISIBLE, None)
+    elif given is not None:
+        environment[VISIBLE] = given
+
+
+def _init_process_group(value: str, original: Method, *args: Any, **kwargs: Any) -> Any:
+    result = original(*args, **kwargs)
+    _check_one_process(value, sys.modules["torch.distributed"].get_world_size())
+    return result
 
 
 def _check_one_process(value: str, processes: object) -> None:
@@ -121,11 +140,6 @@ class SingleRun(SplitRun):
 
     def become_helper(self, size: int) -> None:
         self._size = size
-
-    def init_process_group(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        result = original(*args, **kwargs)
-        _check_one_process(self._value, sys.modules["torch.distributed"].get_world_size())
-        return result
 
     # Starting the helpers
 
