@@ -108,7 +108,8 @@ def test_the_verdict_says_that_a_teacher_ran_whole(compare):
 @pytest.mark.thorough
 def test_auto_on_one_rank_proves_nothing(start, finish, place):
     code = "import torch; torch.optim.SGD([torch.ones(1, requires_grad=True)]).step()"
-    assert "ranks, 1. Use a launcher" in finish(start(sys.executable, "-c", code, split="auto"), 2)
+    output = finish(start(sys.executable, "-c", code, split="auto"), 2)
+    assert re.search("ranks, 1. If .* use --split single. If .* with a launcher", output)
     assert report_in(place)["split"] == 1
 
 
@@ -342,7 +343,12 @@ def test_the_plain_run_has_none_of_the_variables_and_the_same_seeds(start, finis
         ([], [], "give the training command after --"),
         (["true"], ["--split=1"], "--split is 1, but must be at least 2"),
         (["true"], ["--split=auto:1"], "--split is auto:1, but must be at least 2"),
-        (["true"], ["--split=auto:"], "must be a number of ranks, auto, or auto:N"),
+        (
+            ["true"],
+            ["--split=auto:"],
+            "must be a number of ranks, auto, auto:N, single or single:N",
+        ),
+        (["true"], ["--split=single:1"], "--split is single:1, but must be at least 2"),
         (["true"], ["--split="], "give --split, or set SEQSYNC_SPLIT"),
         (["A=1", "true"], [], "set A before seqsync-compare"),
         (["train.py"], [], "'train.py' is no program"),

@@ -16,6 +16,7 @@ from seqsync.compare.probe.checksums import checksum
 from seqsync.compare.probe.projection import project
 from seqsync.compare.records import (
     AutoChoices,
+    HelperRecord,
     PeakPhase,
     RankRecord,
     SplitModel,
@@ -24,6 +25,7 @@ from seqsync.compare.records import (
 )
 from seqsync.compare.runs import CommandRun, Ending
 from seqsync.compare.verdict import VerdictKind, judge
+from seqsync.integrations.split import session
 
 
 def vector(seed):
@@ -365,6 +367,29 @@ def test_auto_has_the_batches_of_all_ranks_and_their_lowest_limit():
         "none of the 3 batches of Head would run whole" in reason
         and "Head would run whole;" not in reason
     )
+
+
+@pytest.mark.parametrize(
+    "helper_mib, text",
+    [(768, "falls to 0.75 of the plain run's"), (1024, "Only the script's own peak falls")],
+)
+def test_the_peak_of_a_helper_counts(helper_mib, text):
+    runs = plain, split = run(), run()
+    plain.single = split.single = "single"
+    split.ranks[0].peak_bytes = 512 << 20
+    split.helpers = [HelperRecord(None, size << 20, None, 0) for size in (256, helper_mib)]
+    output = " ".join(report.text(judge(*runs), runs).split())
+    assert text in output
+    assert re.search(
+        rf"script 1.0 GiB 512.0 MiB 0.50 .* 2 helpers - .* {helper_mib / 1024:.2f}", output
+    )
+    assert report.as_json(judge(*runs), runs, "single")["saves_memory"] == (helper_mib < 1024)
+
+
+def test_one_process_without_memory_is_told_to_use_single():
+    plain, split = (run(ending(Ending.OUT_OF_MEMORY)) for _ in range(2))
+    split.output = f"seqsync: SEQSYNC_SPLIT=auto {session._ONE_RANK}"
+    assert "use --split single" in judge(plain, split).reason
 
 
 def traceback(call, message):

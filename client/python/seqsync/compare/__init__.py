@@ -16,5 +16,6 @@ The command's process imports no PyTorch:
     report.py      the table, and the JSON of --report
 
 In each process of a run, seqsync.pth starts `probe/`. Every rank writes what it sees to a file, in
-the format of `records.py`. The manual page is deploy/man/seqsync-compare.1.
+the format of `records.py`. A helper of `single` is no rank there, and writes only its memory.
+The manual page is deploy/man/seqsync-compare.1.
 """

@@ -23,11 +23,12 @@ def saves_memory(plain: CommandRun, split: CommandRun) -> bool | None:
 def sentence(plain: CommandRun, split: CommandRun) -> str:
     before = _fullest(plain)
     after = _fullest(split)
-    ratio = after.peak_bytes / before.peak_bytes
+    fullest = max(measures.processes(split), key=lambda record: record.peak_bytes)
+    ratio = fullest.peak_bytes / before.peak_bytes
     if saves_memory(plain, split):
         text = f"The peak of memory falls to {ratio:.2f} of the plain run's"
-        added = after.outside_bytes - before.outside_bytes
-        if after.peak_bytes + added >= _NOTABLE_RATIO * before.peak_bytes:
+        added = fullest.outside_bytes - before.outside_bytes
+        if fullest.peak_bytes + added >= _NOTABLE_RATIO * before.peak_bytes:
             text += f", but {size_text(added)} more are in use outside PyTorch, as by NCCL"
         return f"{text}. {after.kept_gradient_text}" if _keeps_gradients(after) else text
     if (added := before.peak_bytes - before.start_bytes) < _TRAINING_BYTES_MIN:
@@ -36,9 +37,12 @@ def sentence(plain: CommandRun, split: CommandRun) -> str:
             f"{size_text(added)} to the plain run's memory"
         )
     subject = "splitting" if after.auto else "the variable"
+    cause = _cause(before, after)
+    if fullest is not after and after.peak_bytes < _NOTABLE_RATIO * before.peak_bytes:
+        cause = "Only the script's own peak falls. Each helper holds a copy of all weights"
     return (
         f"But {subject} {'hardly helps' if ratio < 1 else 'does not help'} here: the peak of "
-        f"memory is {ratio:.2f} times the plain run's. {_cause(before, after)}"
+        f"memory is {ratio:.2f} times the plain run's. {cause}"
     )
 
 

@@ -23,6 +23,7 @@ from seqsync.compare._guard import limits
 from seqsync.compare._progress import ProgressLines
 from seqsync.compare.runs import FILE_LIST, CommandRun, Ending, Runner
 from seqsync.compare.verdict import RunVerdict, VerdictKind
+from seqsync.integrations.split import single
 
 _USAGE_STATUS = 64  # argparse's own, 2, means "undecided" here
 _SHOWN_LINES = 12  # of the output of a run that has failed
@@ -38,7 +39,7 @@ class _Parser(argparse.ArgumentParser):
 def _parse(arguments: list[str]) -> argparse.Namespace:
     parser = _Parser(
         prog="seqsync-compare",
-        usage="%(prog)s --split N|auto|auto:N [OPTION ...] -- COMMAND ...",
+        usage="%(prog)s --split N|auto[:N]|single[:N] [OPTION ...] -- COMMAND ...",
         description=__doc__,
         epilog="example: seqsync-compare --split 4 -- torchrun --nproc-per-node 4 train.py",
     )
@@ -48,7 +49,8 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
         type=str.strip,
         default=os.environ.get("SEQSYNC_SPLIT", ""),
         metavar="VALUE",
-        help="N, auto or auto:N (default: SEQSYNC_SPLIT); auto is checked with forced turns",
+        help="N, auto or auto:N for a data-parallel command, and single or single:N for a script "
+        "for one GPU (default: SEQSYNC_SPLIT); auto and single are checked with forced turns",
     )
     add("--steps", type=int, default=4, metavar="K", help="optimizer steps of a run (default: 4)")
     add("--report", type=Path, metavar="FILE", help="also write the result there, as JSON")
@@ -68,7 +70,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
         help="let the command overwrite or remove this file, or all in this folder; repeatable; "
         "/ turns the protection of files off",
     )
-    add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="with its launcher")
+    add("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="with any launcher")
     options = parser.parse_args(arguments)
     if options.command[:1] == ["--"]:
         del options.command[0]
@@ -87,9 +89,10 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
 def _problem_of_split(split: str) -> str | None:
     if not split:
         return "give --split, or set SEQSYNC_SPLIT"
-    if not re.fullmatch(r"[0-9]+|auto(:[1-9][0-9]*)?", split):
-        return f"--split is {split!r}, but must be a number of ranks, auto, or auto:N"
-    if split != "auto" and int(split.removeprefix("auto:")) < 2:
+    if not re.fullmatch(r"[0-9]+|(auto|single)(:[1-9][0-9]*)?", split):
+        values = "a number of ranks, auto, auto:N, single or single:N"
+        return f"--split is {split!r}, but must be {values}"
+    if not split.isalpha() and int(split.rpartition(":")[2]) < 2:
         return f"--split is {split}, but must be at least 2"
     return None
 
@@ -102,7 +105,7 @@ def _problem_of_command(command: list[str]) -> str | None:
         return None
     if re.match(r"\w+=", program):
         return f"set {program.partition('=')[0]} before seqsync-compare, not after --"
-    return f"{program!r} is no program that can be run; begin with the launcher, such as torchrun"
+    return f"{program!r} is no program that can be run; begin with python or the launcher"
 
 
 def _problem_of_report(path: Path | None) -> str | None:
@@ -150,6 +153,8 @@ def _compare(runner: Runner, split: str, has_dropout: bool = True) -> _Outcome:
 
 
 def _obstacle_of_ranks(plain: CommandRun, split: str) -> RunVerdict | None:
+    if plain.single:
+        return None
     ranks = measures.world_size(plain)
     if split.isdecimal():
         sizes = [int(split)]
@@ -161,7 +166,7 @@ def _obstacle_of_ranks(plain: CommandRun, split: str) -> RunVerdict | None:
         return None
     reason = f"--split is {split}, but {demand} the number of the command's ranks, {ranks}"
     if ranks == 1:
-        reason += ". Use a launcher"
+        reason += f". {verdict.ONE_PROCESS_ADVICE}"
         if any("accelerate" in x.versions and not x.gpu for x in plain.ranks.values()):
             reason += ", and on CPUs set ACCELERATE_USE_CPU=true"
     return RunVerdict(VerdictKind.UNDECIDED, reason)
@@ -229,12 +234,14 @@ def _main(options: argparse.Namespace) -> int:
             progress.say,
             options.overwrite,
             status=progress.status,
+            single=options.split if single.is_wanted(options.split) else "",
         )
         keeps_output = False
         try:
             result, runs, judged = _compare(runner, options.split)
             keeps_output = result.kind is not VerdictKind.SAME
-            if result.kind is VerdictKind.SAME and (codec := _option_variables.codec()):
+            codec = None if runner.single else _option_variables.codec()  # It acts between nodes.
+            if result.kind is VerdictKind.SAME and codec:
                 effect = _effect_of_codec(runner, options.split, judged[0], codec)
                 result = result._replace(codec=effect)
                 keeps_output = bool(effect.why_unmeasured)

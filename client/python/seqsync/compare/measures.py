@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from seqsync._messages import format_size
-from seqsync.compare.records import AutoChoices, BuffersOfStep, Projection, SplitModel
+from seqsync.compare.records import (
+    AutoChoices,
+    BuffersOfStep,
+    HelperRecord,
+    Projection,
+    RankRecord,
+    SplitModel,
+)
 from seqsync.compare.runs import CommandRun
 
 PRECISIONS = "bfloat16", "float16", "tf32", "float32"  # from the lowest
@@ -146,14 +153,30 @@ def rounding_precision(*runs: CommandRun) -> str:
     return min(found, key=PRECISIONS.index, default="float32")
 
 
+def processes(run: CommandRun) -> list[RankRecord | HelperRecord]:
+    return [*run.ranks.values(), *run.helpers]
+
+
 def peak_bytes(run: CommandRun) -> int | None:
+    """Returns that of the fullest rank or helper."""
+    return _peak(run, processes(run))
+
+
+def script_peak_bytes(run: CommandRun) -> int | None:
+    return _peak(run, run.ranks.values())
+
+
+def helper_peak_bytes(run: CommandRun) -> int | None:
+    return _peak(run, run.helpers)
+
+
+def _peak(run: CommandRun, records: Iterable[RankRecord | HelperRecord]) -> int | None:
     """A run that has ended early has not reached its peak."""
-    peaks = [record.peak_bytes for record in run.ranks.values()]
-    return max(peaks) if peaks and run.is_complete else None
+    return max((x.peak_bytes for x in records), default=None) if run.is_complete else None
 
 
 def outside_bytes(run: CommandRun) -> int | None:
-    return max((x.outside_bytes for x in run.ranks.values() if x.outside_bytes), default=None)
+    return max((x.outside_bytes for x in processes(run) if x.outside_bytes), default=None)
 
 
 def step_seconds(run: CommandRun) -> float | None:

@@ -112,10 +112,14 @@ class RankRecord:
     codec_obstacles: list[str] = field(default_factory=list)  # see ddp_group.codec_obstacles
 
     def write(self, folder: str) -> None:
-        """Renames the file into place, since the command reads it at any time."""
-        unfinished = Path(folder, f"{self.pid}.part")
-        unfinished.write_text(json.dumps(dataclasses.asdict(self)))
-        unfinished.replace(Path(folder, f"rank-{self.rank}.json"))
+        _write(Path(folder, f"rank-{self.rank}.json"), dataclasses.asdict(self))
+
+
+def _write(path: Path, value: object) -> None:
+    """Renames the file into place, since the command reads it at any time."""
+    unfinished = path.with_name(f"{os.getpid()}.part")
+    unfinished.write_text(json.dumps(value))
+    unfinished.replace(path)
 
 
 def read_all(folder: Path) -> dict[int, RankRecord]:
@@ -128,6 +132,24 @@ def read_all(folder: Path) -> dict[int, RankRecord]:
         fields["auto"] = [AutoChoices(*model) for model in fields.get("auto", [])]
         records.append(RankRecord(**fields))
     return {record.rank: record for record in sorted(records, key=lambda x: x.rank)}
+
+
+class HelperRecord(NamedTuple):
+    """Describes a helper of SEQSYNC_SPLIT=single. The fields mean what those of a rank do."""
+
+    gpu: str | None
+    peak_bytes: int
+    reserved_bytes: int | None
+    outside_bytes: int
+
+    def write(self, folder: str, script: int) -> None:
+        _write(Path(folder, f"helper-{script}-{os.getpid()}.json"), self)
+
+
+def read_helpers(folder: Path, ranks: dict[int, RankRecord]) -> list[HelperRecord]:
+    """Leaves out the helpers of a process that has made no step, as one that prepares data."""
+    paths = (path for x in ranks.values() for path in folder.glob(f"helper-{x.pid}-*.json"))
+    return [HelperRecord(*json.loads(path.read_text())) for path in sorted(paths)]
 
 
 class Update(NamedTuple):

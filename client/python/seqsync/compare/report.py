@@ -46,10 +46,11 @@ def text(
     parts.append(_wrapped(reason))
     if verdict.files:
         parts[-1].append(f"  {files.first_of(verdict.files)}")
-    if models := measures.auto_choices(_measured(runs, judged)[-1]):
+    measured = _measured(runs, judged)[-1]
+    if models := measures.auto_choices(measured):
         sentences = [
             "The peak and the time are those of forced turns",
-            *map(_auto_sentence, models),
+            *(_auto_sentence(model, measured.single or "auto") for model in models),
         ]
         parts[-1] += _wrapped(". ".join(sentences) + ".")
     return "\n\n".join("\n".join(lines) for lines in parts if lines)
@@ -119,10 +120,10 @@ def _range_text(values: list[float]) -> str:
     return " to ".join(dict.fromkeys([f"{min(values):.2g}", f"{max(values):.2g}"]))
 
 
-def _auto_sentence(model: AutoChoices) -> str:
+def _auto_sentence(model: AutoChoices, value: str) -> str:
     """The daemon may also split a batch that fits, if the other ranks would wait for it."""
     count = f"up to {model.fitting_batches}" if model.fitting_batches else "none"
-    text = f"With auto, {count} of the {model.batches} batches of {model.name} would run whole"
+    text = f"With {value}, {count} of the {model.batches} batches of {model.name} would run whole"
     if model.most_tokens is None:
         return text
     return f"{text}; the limit for one rank is {model.most_tokens} tokens"
@@ -185,11 +186,18 @@ def _cost_table(plain: CommandRun, split: CommandRun) -> list[str]:
 
     def row(name: str, measure: Callable[..., Any], text_of: Callable[..., str]) -> list[str]:
         before, after = measure(plain), measure(split)
-        ratio = f"{after / before:.2f}" if before and after else "-"
+        ratio = _ratio_text(before, after)
         return [name, *("-" if x is None else text_of(x) for x in (before, after)), ratio]
 
     device = "GPU" if any(record.gpu for record in split.ranks.values()) else "CPU"
     rows = [row(f"peak {device} memory of the fullest rank", measures.peak_bytes, size_text)]
+    if split.single:
+        rows = [row(f"peak {device} memory of the script", measures.script_peak_bytes, size_text)]
+    if peak := measures.helper_peak_bytes(split):
+        count = len(split.helpers)
+        name = f"the fullest of {count} helpers" if count > 1 else "the helper"
+        ratio = _ratio_text(measures.peak_bytes(plain), peak)
+        rows.append([f"peak {device} memory of {name}", "-", size_text(peak), ratio])
     if device == "GPU":
         rows.append(row("GPU memory outside PyTorch", measures.outside_bytes, size_text))
     timed = split.steps - 1
@@ -197,6 +205,10 @@ def _cost_table(plain: CommandRun, split: CommandRun) -> list[str]:
     rows.append(row(name, measures.step_seconds, "{:.3g} s".format))
     heading = "forced turns" if measures.auto_choices(split) else "split"
     return _aligned([["", "plain", heading, "ratio"], *rows])
+
+
+def _ratio_text(before: float | None, after: float | None) -> str:
+    return f"{after / before:.2f}" if before and after else "-"
 
 
 def _split_lines(split: CommandRun) -> Iterator[str]:
@@ -226,7 +238,7 @@ def as_json(
     records = [record for run in runs for record in run.ranks.values()]
     versions = {name: text for record in records for name, text in record.versions.items()}
     split_run = runs[1] if len(runs) > 1 else None
-    ranks = max((run.ranks for run in runs), key=len).values()
+    processes = max(map(measures.processes, runs), key=len)
     return {
         "verdict": verdict.kind.name.lower(),
         "reason": _reason(verdict, runs, judged),
@@ -236,9 +248,9 @@ def as_json(
         "codec": verdict.codec and _codec_json(verdict.codec),
         "skipped_buffers": measures.skipped_buffers(judged[0]),
         **_split_json(split, _measured(runs, judged)[-1]),
-        "ranks": len(ranks),
+        "ranks": max(len(run.ranks) for run in runs),
         "versions": {"seqsync": seqsync.__version__, **versions},
-        "gpus": [record.gpu for record in ranks if record.gpu],
+        "gpus": [record.gpu for record in processes if record.gpu],
         "link_bytes_per_second": {k: v for x in records for k, v in x.links.items()},
         "runs": [_run_json(run, runs[0]) for run in runs],
         "judged_runs": [_run_json(run, judged[0]) for run in judged],
@@ -278,7 +290,7 @@ def _run_json(run: CommandRun, plain: CommandRun) -> dict[str, Any]:
             worst = tensors.worst(index)
             row["worst_tensor"] = worst and worst._asdict()
         steps.append(row)
-    reserved = [x.reserved_bytes for x in run.ranks.values() if x.reserved_bytes]
+    reserved = [x.reserved_bytes for x in measures.processes(run) if x.reserved_bytes]
     return {
         "name": run.name,
         "ending": run.ending.value,
@@ -286,6 +298,8 @@ def _run_json(run: CommandRun, plain: CommandRun) -> dict[str, Any]:
         "peak_bytes": measures.peak_bytes(run),
         "reserved_bytes": max(reserved, default=None),
         "outside_bytes": measures.outside_bytes(run),
+        "script_peak_bytes": measures.script_peak_bytes(run),
+        "helpers": [helper._asdict() for helper in run.helpers],
         "step_seconds": measures.step_seconds(run),
         "steps": steps,
     }

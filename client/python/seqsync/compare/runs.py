@@ -18,8 +18,9 @@ from seqsync.compare._guard import limits, reads
 from seqsync.compare._guard.copies import Copies
 from seqsync.compare._guard.guard import Created, Guard, Refusal
 from seqsync.compare._guard.saves import SaveWatch, written_mebibytes
-from seqsync.compare.probe import GUARD_VARIABLE, TRACKERS_VARIABLE, trackers
+from seqsync.compare.probe import GUARD_VARIABLE, SINGLE_VARIABLE, TRACKERS_VARIABLE, trackers
 from seqsync.compare.records import ProbeRequest, RankRecord, TensorsOfUpdate, Update
+from seqsync.integrations.split import single
 
 FILE_LIST = "files.txt"  # in the folder of the runs
 TRACEBACK = "Traceback (most recent call last)"
@@ -59,6 +60,8 @@ class CommandRun:
     found: list[Path] = field(default_factory=list)  # those files, which were there at its start
     refusal: Refusal | None = None
     buffers: dict[Update, records.BuffersOfStep] = field(default_factory=dict)
+    single: str = ""  # the value of --split if that is `single` or `single:N`, also in a plain run
+    helpers: list[records.HelperRecord] = field(default_factory=list)
 
     @property
     def steps(self) -> int:
@@ -87,6 +90,7 @@ class Runner:
     overwritable: Sequence[Path] = ()  # the root folder turns the guard off
     holds_files: bool = False  # `folder` has the only copy of some file of the user's
     status: Callable[[str], None] | None = field(default=None, kw_only=True)  # for passing lines
+    single: str = field(default="", kw_only=True)  # see CommandRun
     _created: Created = field(default_factory=Created)
     _written: list[Path] = field(default_factory=list)
     _restored: list[Path] = field(default_factory=list)
@@ -112,14 +116,18 @@ class Runner:
         started = time.time()
         self._show_status(f"{name}: starting")
         found = self.left_files()
+        environment = _environment(request, split)
+        environment[SINGLE_VARIABLE] = "" if split else self.single
         with reads.watching(found) as read:
-            ending = self._run_to_end(name, folder, _environment(request, split), guard)
+            ending = self._run_to_end(name, folder, environment, guard)
         ranks = records.read_all(folder)
         run = CommandRun(name, ending, ranks, _end_of(folder / "output.txt"))
         run.tensors = records.read_tensors(folder, ranks)
         run.buffers = records.read_buffers(folder, run.tensors.keys())
         run.has_probe = (folder / records.PROBE_MARK).exists()
         run.has_dropout = has_dropout
+        run.single = self.single
+        run.helpers = records.read_helpers(folder, ranks)
         run.read = read
         run.found = found
         written = run.written = self._written_files(guard, started)
@@ -301,6 +309,7 @@ def _steps_of(ranks: dict[int, RankRecord]) -> int:
 
 def _environment(request: ProbeRequest, split: int | str | None) -> dict[str, str]:
     environment = {"PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1", **os.environ}
+    single.show_all_gpus(environment)  # An exported SEQSYNC_SPLIT has confined this process too.
     environment[records.REQUEST_VARIABLE] = request.encoded()
     logs = Path(request.folder, "trackers")
     environment[TRACKERS_VARIABLE] = str(logs)

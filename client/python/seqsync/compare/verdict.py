@@ -40,6 +40,18 @@ _TENSOR_FACTOR = 1.5  # the limit of a single tensor, over that of all weights t
 _START_MAX = 1e-6  # of the initial weights
 _EXISTS = re.compile(r"(?<!not )exists|not empty", re.I)
 _LOADS = re.compile(r"(?<![a-z])(load(ing)?(?![a-z])|resum)", re.I)  # but not a data loader
+# These find messages of seqsync itself in the output of a run.
+_SEVERAL_PROCESSES = re.compile(r"is for a script in one process, but this run has (\d+)")
+_ONE_PROCESS = "splits nothing in a single process"
+
+ONE_PROCESS_ADVICE = (
+    "If the script is written for one GPU, start it with python and use --split single. If it is "
+    "data-parallel, start several ranks with a launcher"
+)
+_ONLY_STEPS = (
+    "The tool compares only optimizer steps. To check a script that generates or evaluates, run it "
+    "with a fixed seed, without and with SEQSYNC_SPLIT, and compare its results"
+)
 
 
 class VerdictKind(enum.IntEnum):
@@ -85,6 +97,11 @@ def obstacle_of_plain_run(plain: CommandRun) -> RunVerdict | None:
     """Returns why the split run need not even start."""
     if any(record.variable for record in plain.ranks.values()):
         return _undecided("the command sets SEQSYNC_SPLIT itself; remove that")
+    if plain.single and (found := _SEVERAL_PROCESSES.search(plain.output)):
+        return _undecided(
+            f"--split {plain.single} is for a script in one process, but the command starts "
+            f"{found[1]}. Start the script with python, or use --split auto if it is data-parallel"
+        )
     return None if plain.ending is Ending.OUT_OF_MEMORY else _obstacle(plain)
 
 
@@ -92,7 +109,8 @@ def _obstacle(run: CommandRun) -> RunVerdict | None:
     if run.refusal:
         return _refused(run)
     if run.ending is Ending.TIMED_OUT:
-        return _undecided(f"the {run.name} has made no step within --timeout")
+        reason = f"the {run.name} has made no step within --timeout"
+        return _undecided(reason if run.steps or not run.has_probe else f"{reason}. {_ONLY_STEPS}")
     if run.ending is Ending.OUT_OF_MEMORY:
         return _undecided(f"the {run.name} has run out of memory in step {run.steps + 1}")
     if limits.UNGUARDED in run.output:
@@ -110,7 +128,7 @@ def _obstacle(run: CommandRun) -> RunVerdict | None:
     if not run.steps:
         advice = "The command must train on this machine, with a Python that has seqsync installed"
         if run.has_probe:
-            advice = "The command has ended by itself; see in its output whether it had work left"
+            advice = f"{_ONLY_STEPS}. If it should train, see in its output why it has ended"
         return _undecided(f"no optimizer of PyTorch has made a step in the {run.name}. {advice}")
     if not any(step.updates for record in run.ranks.values() for step in record.steps):
         return _undecided(
@@ -217,10 +235,11 @@ def _without_plain_run(plain: CommandRun, split: CommandRun) -> RunVerdict:
     text = f"the plain run has run out of memory in step {plain.steps + 1}"
     peak = measures.peak_bytes(split)
     if split.ending is Ending.OUT_OF_MEMORY:
-        return _undecided(
-            f"{text}, and the split run in step {split.steps + 1}. More ranks help only if its "
-            "traceback is in a pass of the model"
-        )
+        more = "GPUs" if split.single else "ranks"
+        advice = f"More {more} help only if its traceback is in a pass of the model"
+        if _ONE_PROCESS in split.output:
+            advice = f"The command has only one process. {ONE_PROCESS_ADVICE}"
+        return _undecided(f"{text}, and the split run in step {split.steps + 1}. {advice}")
     if obstacle := _obstacle(split):
         return obstacle._replace(reason=f"{text}, and {obstacle.reason}")
     assert peak is not None
@@ -232,7 +251,13 @@ def _without_plain_run(plain: CommandRun, split: CommandRun) -> RunVerdict:
 
 def _nothing_compared(plain: CommandRun, split: CommandRun) -> RunVerdict | None:
     if not any(x.is_trained and x.flops_share for x in measures.models_of(split)):
-        return _undecided("seqsync has split no training call, so the equal runs show nothing")
+        reason = "seqsync has split no training call, so the equal runs show nothing"
+        if split.single:
+            reason += (
+                ". A split needs a second visible GPU, and a sample of over 1,024 tokens or "
+                "SEQSYNC_SPLIT_ABOVE=0. See the split run's warnings"
+            )
+        return _undecided(reason)
     steps = measures.steps_of(plain)
     if not any(any(step.gradient) for step in steps):
         return _undecided("no optimizer has had a gradient other than 0")

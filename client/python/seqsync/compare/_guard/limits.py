@@ -24,8 +24,8 @@ WITHOUT_PROTECTION = (
     "root folder"
 )
 REMEDY = (
-    "Run the tool inside the job or the container, as in `srun -N1 -n1 seqsync-compare ... -- "
-    f"torchrun ...`. Or {WITHOUT_PROTECTION}"
+    "Run the tool inside the job or the container, as in `srun -N1 -n1 seqsync-compare ...`. "
+    f"Or {WITHOUT_PROTECTION}"
 )
 
 

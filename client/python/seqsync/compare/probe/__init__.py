@@ -8,6 +8,7 @@ imports `seqsync.torch`.
     checksums.py   reduces a batch to one number
     facts.py       precision, versions, and what seqsync has split
     _fits.py       which calls fit whole; it forces their turns under `auto`
+    _helpers.py    under `single`, the helpers' memory and the calls that they serve
     _names.py      the name of each tensor of an optimizer
     _buffers.py    the buffers of the trained models
     _graphs.py     the types and weights in the autograd graphs
@@ -25,16 +26,21 @@ import contextlib
 import functools
 import os
 import random
+import sys
 from pathlib import Path
 from types import ModuleType
 
+from seqsync._launching.helpers import is_helper
 from seqsync._patching import after_import
 from seqsync._process_tree import RANK_VARIABLES
 from seqsync.compare._guard import limits
 from seqsync.compare.probe import _stores, trackers
+from seqsync.errors import Error
+from seqsync.integrations.split import single
 
 GUARD_VARIABLE = "_SEQSYNC_COMPARE_GUARD"  # says that each process must have the guard's filter
 TRACKERS_VARIABLE = "_SEQSYNC_COMPARE_TRACKERS"  # names the folder to which trackers may log
+SINGLE_VARIABLE = "_SEQSYNC_COMPARE_SINGLE"  # has --split in a plain run, if that is `single`
 
 
 @functools.cache  # In a virtual environment, Python may run a .pth file twice.
@@ -43,16 +49,40 @@ def install() -> None:
         limits.exit_unless_filtered()
     trackers.turn_off(Path(os.environ[TRACKERS_VARIABLE]))
     _stores.make_read_only()
+    if value := os.environ.get(SINGLE_VARIABLE):
+        _confine(value)
+    if is_helper():  # It gets no seed, which could hide that a turn has not lent a random stream.
+        after_import("torch", _watch_helper)
+        return
     seed = _seed()
     random.seed(seed)
     after_import("numpy.random", lambda module: module.seed(seed))
     after_import("torch", functools.partial(_watch, seed))
 
 
+def _confine(value: str) -> None:
+    try:
+        single.confine(value)
+    except Error as error:
+        print(error, file=sys.stderr, flush=True)
+        os._exit(1)  # Python would report an exception from a .pth file, and run the script.
+
+
 def _seed() -> int:
     """The ranks of a script that sets no seed draw different numbers, and so they do here."""
     ranks = [os.environ.get(name, "") for name in ("LOCAL_RANK", *RANK_VARIABLES)]
     return next((int(rank) for rank in ranks if rank.isdecimal()), 0)
+
+
+def _watch_helper(_torch: ModuleType) -> None:
+    from seqsync.compare.probe import _dropout, _helpers, _memory
+    from seqsync.compare.records import ProbeRequest
+
+    request = ProbeRequest.of_this_process()
+    _helpers.record_memory(request.folder)
+    _memory.leave_out_probe_of_links()
+    if not request.has_dropout:  # A copy of the model brings none of seqsync's own patches.
+        _dropout.turn_off()
 
 
 def _watch(seed: int, torch: ModuleType) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import resource
 from collections.abc import Callable
@@ -11,6 +12,7 @@ from typing import Any
 
 import torch
 
+from seqsync._patching import after_import
 from seqsync.compare.records import PeakPhase, RankRecord
 
 
@@ -45,7 +47,14 @@ def end_of(phase: str) -> None:
         _reserved.add(phase, torch.cuda.max_memory_reserved(), torch.cuda.memory_reserved())
 
 
-def uncounted(function: Callable[..., Any], *args: Any) -> Any:
+def leave_out_probe_of_links() -> None:
+    def patch(gpu_links: Any) -> None:
+        gpu_links.complete = functools.partial(_uncounted, gpu_links.complete)
+
+    after_import("seqsync.torch._transport.gpu_links", patch)
+
+
+def _uncounted(function: Callable[..., Any], *args: Any) -> Any:
     """Calls `function`, and leaves the GPU memory that it needs meanwhile out of the peak."""
     end_of(PeakPhase.FORWARD)
     try:

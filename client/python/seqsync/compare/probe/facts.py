@@ -6,7 +6,7 @@ import gc
 import os
 import platform
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 import torch
 import torch.distributed as dist
@@ -95,8 +95,10 @@ def _allows_tf32(has_convolutions: bool) -> bool:
     return bool(in_products or (has_convolutions and in_convolutions))
 
 
-def update_split(record: RankRecord) -> None:
-    """Asks seqsync only if the run has loaded it."""
+def update_split(
+    record: RankRecord, batches: Mapping[nn.Module, tuple[int, int]] | None = None
+) -> None:
+    """Asks seqsync only if the run has loaded it. `batches` replace the models' own counts."""
     if links := sys.modules.get("seqsync.torch._transport.gpu_links"):
         record.links = dict(links.measured)
     if ddp_group := sys.modules.get("seqsync.torch._split.backward.ddp_group"):
@@ -118,12 +120,13 @@ def update_split(record: RankRecord) -> None:
         SplitModel(
             name=type(adapter.context.module).__name__,
             is_trained=adapter.record.has_split_training,
-            split_batches=report.batches.split,
-            whole_batches=report.batches.whole,
+            split_batches=split,
+            whole_batches=whole,
             flops_share=report.split_share,
             activation_share=report.activation_share,
             gathers=[tuple(gather) for gather in report.gathers[:_GATHERS_MAX]],
             has_other_masks=adapter.context.runtime.dropout.has_other_masks,
         )
         for adapter, report in turns.reports()
+        for split, whole in [(batches or {}).get(adapter.context.module, report.batches)]
     ]

@@ -8,7 +8,6 @@ which are the same in all runs.
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import math
 import os
@@ -28,6 +27,7 @@ from seqsync.compare.probe import _memory, facts
 from seqsync.compare.probe._buffers import BufferWatch
 from seqsync.compare.probe._fits import FitWatch
 from seqsync.compare.probe._graphs import Graphs
+from seqsync.compare.probe._helpers import CallWatch
 from seqsync.compare.probe._names import TensorNames
 from seqsync.compare.probe.checksums import checksum
 from seqsync.compare.probe.projection import project, project_each
@@ -70,6 +70,7 @@ class StepRecorder:
         self._names = TensorNames()
         self._buffers = BufferWatch()
         self._fits = FitWatch()
+        self._calls = CallWatch()
         # The graph of a split call shows only this rank's turn, so the plain run alone reads them.
         self._graphs = None if os.environ.get("SEQSYNC_SPLIT") else Graphs()
         self._has_begun_training = False
@@ -87,8 +88,9 @@ class StepRecorder:
         )
         if self._graphs:
             _patches.reductions(self._reduce)
-        after_import("seqsync.torch._transport.gpu_links", _leave_out_probe_of_links)
+        _memory.leave_out_probe_of_links()
         after_import("seqsync.torch._split.calls.fitting_facts", self._fits.install)
+        after_import("seqsync.torch._split.helpers.ordering", self._calls.install)
         _patches.accelerate_optimizer.wrap(self._new_optimizer_of_accelerate)
         _patches.accelerate_loaders.wrap(self._outer_batches)
         _patches.sharded_norms.wrap(self._clip_of_fsdp1, self._step_of_deepspeed)
@@ -304,8 +306,9 @@ class StepRecorder:
             step.change = _plus(step.change, change)
             step.seconds += now - self._last_update_end
             facts.update_peak(record)
-            facts.update_split(record)
+            facts.update_split(record, self._calls.batches())
             self._fits.write_to(record)
+            self._calls.write_to(record)
             self._update_precision(record, before.trained)
             record.write(self._request.folder)
         self._updates += 1
@@ -346,10 +349,6 @@ class StepRecorder:
                 if os.path.exists(f"/proc/{self._request.pid}"):
                     time.sleep(1)
             os._exit(1)
-
-
-def _leave_out_probe_of_links(gpu_links: Any) -> None:
-    gpu_links.complete = functools.partial(_memory.uncounted, gpu_links.complete)
 
 
 def _uncompiled(hook: Function) -> Function:

@@ -1,0 +1,69 @@
+"""A script for one GPU that knows nothing of seqsync, except for the faults that it plants.
+
+one_gpu_trainer.py [OPTION ...]
+"""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.data import DataLoader
+
+OPTIONS = sys.argv[1:]
+DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
+WIDTH = 32
+LENGTHS = [64, 64, 64] if "short" in OPTIONS else [1100, 1111, 64, 1133]
+DROPOUT = 0.2 if "dropout" in OPTIONS else 0.0
+
+
+class Layer(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.qkv = nn.Linear(WIDTH, 3 * WIDTH)
+        self.out = nn.Linear(WIDTH, WIDTH)
+
+    def forward(self, x):
+        q, k, v = self.qkv(x).unflatten(-1, (3, 4, -1)).permute(2, 0, 3, 1, 4)
+        mixed = F.scaled_dot_product_attention(q, k, v, dropout_p=DROPOUT)
+        return x + self.out(mixed.transpose(1, 2).flatten(2)).tanh()
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.ModuleList([Layer(), Layer()])
+
+    def forward(self, x):
+        for layer in self.layers:
+            x = layer(x)
+        return x
+
+
+def kill_helpers():
+    for path in Path("/proc/self/task").glob("*/children"):
+        for pid in path.read_text().split():
+            if b"single.serve" in Path("/proc", pid, "cmdline").read_bytes():
+                os.kill(int(pid), signal.SIGKILL)
+
+
+# Nothing sets a seed, so the runs are equal only if seqsync-compare does.
+model = Net().to(DEVICE)
+optimizer = torch.optim.AdamW(model.parameters())
+samples = [torch.randn(1, length, WIDTH) for length in LENGTHS]
+for step, x in enumerate(DataLoader(samples, batch_size=None), 1):
+    x = x.to(DEVICE)
+    if step == 2 and "hook" in OPTIONS:  # The helpers then need a new copy.
+        model.layers[0].register_forward_hook(lambda layer, inputs, output: output / 2)
+    if step == 2 and "kill" in OPTIONS:
+        kill_helpers()
+    loss = (model(x) - x.flip(1)).square().mean()
+    loss *= max(torch.cuda.device_count(), 1)  # as Trainer's batch grows with the visible GPUs
+    if "scale" in OPTIONS and os.environ.get("SEQSYNC_SPLIT"):
+        loss *= 2
+    loss.backward()
+    optimizer.step()
+    optimizer.zero_grad()
