@@ -133,8 +133,8 @@ def _obstacle(run: CommandRun) -> RunVerdict | None:
     if not any(step.updates for record in run.ranks.values() for step in record.steps):
         return _undecided(
             "the command changes its weights without calling `step` of a PyTorch optimizer, so its "
-            "gradients cannot be compared. If it has an option that updates the weights during the "
-            "backward pass, turn that off for the comparison"
+            "gradients cannot be compared. For the comparison, use such an optimizer, and turn off "
+            "any option that updates the weights during the backward pass"
         )
     if len(run.ranks) < measures.world_size(run):
         return _undecided(

@@ -55,7 +55,7 @@ class CallWatch:
         return original(router)
 
     def _run_turn(self, original: Callable[..., Any], router: Any, *args: Any) -> Any:
-        """The turn may also be that of a layer inside the latest call."""
+        """The turn may also be that of a backbone inside the latest call."""
         result = original(router, *args)
         if router._has_gradients and (calls := self._calls.get(router._model.module)):
             is_forced = router._state.fit_reason.name == "REQUIRED"
