@@ -153,6 +153,15 @@ def wrapped_method() -> Generator[Arguments, Any, Method]:
     return inner
 
 
+def is_compiled(method: object) -> bool:
+    """Returns whether torch.compile runs a result of `wrapped_method`, or a partial around it."""
+    if not isinstance(method, functools.partial):
+        return False
+    return (
+        bool(method.args[0]) if method.func is _call_later else any(map(is_compiled, method.args))
+    )
+
+
 @compat.never_begins_graph
 def _call_later(
     compiler: object, module: nn.Module, inner: Method, /, *args: object, **kwargs: object

@@ -28,6 +28,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 
 from seqsync._holds import Hold
+from seqsync._patching import patched
 from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._internals import compat, tree
@@ -128,6 +129,7 @@ class CallState:
         self.was_too_large = False  # it has run whole, and out of memory
         self.is_measured = False  # by a forward pass, after which it has begun again
         self.has_result = False  # it has run whole, and only serves the turns of those that were
+        self.is_lone = False  # one rank's script has made it, and waiting ranks serve it
         # While the call can still begin again, this undoes what its turns have done to the job.
         self.rewind: Callable[[], None] | None = None
         self.hold: Hold | None = None  # it keeps the daemons from stopping during the turns
@@ -219,6 +221,11 @@ def new_call(model: CalledModel | None, phase: Phase = Phase.NEW) -> Iterator[Ca
     finally:
         if call.phase not in AWAITING_BACKWARD:
             call.move_to(Phase.ENDED)
+
+
+def outside_calls() -> contextlib.AbstractContextManager[None]:
+    """Returns a block in which this thread is inside no call, and may serve another rank's."""
+    return patched(_thread, "calls", ())
 
 
 def of_thread(*phases: Phase) -> CallState | None:

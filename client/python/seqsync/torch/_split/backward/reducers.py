@@ -190,6 +190,10 @@ class DdpReducer(Reducer):
         self._side_stream = _side_stream(ddp)  # on which DDP was built, until its first call
         self._weight_count = len(self.weights()) if self._side_stream else 0
 
+    @property
+    def ddp(self) -> Any:
+        return self._ddp()
+
     def _mark_hooked_nodes(self) -> None:
         """Marks the autograd nodes on which DDP has its hooks. Only DDP keeps them alive."""
         if not self._has_marked and hasattr(self._ddp(), "reducer"):  # `replicate` builds it late

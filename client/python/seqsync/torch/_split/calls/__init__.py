@@ -14,6 +14,7 @@ A call passes through these files in order:
     skipping.py         finds the later calls of a trainer's step for which they need not meet
 
 orders.py describes a call of one rank to the others, which only serve its turn.
+serving.py has the waiting ranks of a data-parallel job obey such an order.
 autoencoders.py takes the place of entry.py for `encode` and `decode` of a video VAE.
 script_backward.py then finds out what the script's backward pass wants of each call.
 advice.py says if `auto` costs more than it helps, or if a number leaves small batches whole.

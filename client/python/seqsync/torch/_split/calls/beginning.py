@@ -40,7 +40,7 @@ from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.turns import request
 from seqsync.torch._split.turns.call import CallInTurns
 from seqsync.torch._split.turns.passes import Passes
-from seqsync.torch._split.waiting import holding, obstacles, signals
+from seqsync.torch._split.waiting import holding, idle, obstacles, signals
 from seqsync.torch._split.waiting.obstacles import Inside, ObstacleError
 
 _MOST_GROUPS = 64  # of a smaller size. Each is a job, and a cluster admits 400 for each user.
@@ -93,7 +93,7 @@ class Beginning:
             return Whole(Why(Reason.AGREED_EARLIER), plan)
         state.move_to(Phase.AGREEING)
         if state.offer:
-            self._begin_offered_call()
+            begin_offered_call(model)
         elif not self._have_all_come():
             return Whole(Why(Reason.ALONE, model.line))
         return self._agree(inputs)
@@ -104,7 +104,8 @@ class Beginning:
         # This rank sums up its own call.
         arguments = self._packed_arguments(inputs)
         shape = Shape.of(inputs, len(arguments.data))
-        if state.was_too_large or (self._step and self._step.generates):
+        has_stand_ins = state.is_lone and state.has_result
+        if state.was_too_large or has_stand_ins or (self._step and self._step.generates):
             own = fitting_facts.Assessment(Fit(Reason.REQUIRED))
         else:
             model.short_calls.input_sizes = shape.sizes
@@ -178,22 +179,13 @@ class Beginning:
 
     def _have_all_come(self) -> bool:
         model = self._model
+        if model.adapter is None:
+            idle.rank.wait(model.meetings.place("start"), model.begin_call)
         model.begin_call()
         if model.meetings.others_await_average() and not fitting_facts.position_of_call(model):
             return False
         with training.waiting():
             return model.meetings.have_all_come()
-
-    def _begin_offered_call(self) -> None:
-        model = self._model
-        try:
-            model.begin_call()
-        except Error as error:
-            if error.code == "CONFIG" or model.adapter:
-                raise
-            model.meetings.why_no_offers = str(error)
-            raise ObstacleError(Reason.NO_JOB, error) from None
-        model.runtime.keep_new_weights()  # To copy them from rank 0 would need the other groups.
 
     def _packed_arguments(self, inputs: Inputs) -> Packed:
         """Packs the arguments. If this rank knows an obstacle, it tells the others and raises."""
@@ -429,6 +421,18 @@ class Beginning:
 def heads_to_defer(model: WatchedModel, module: nn.Module) -> Sequence[nn.Linear]:
     heads = model.short_calls.limits(module, torch.is_grad_enabled()).heads_in(module)
     return heads or model.short_calls.limits(module, True).heads_in(module)
+
+
+def begin_offered_call(model: WatchedModel) -> None:
+    """Prepares for the meeting of a call that all ranks have accepted, or raises an obstacle."""
+    try:
+        model.begin_call()
+    except Error as error:
+        if error.code == "CONFIG" or model.adapter:
+            raise
+        model.meetings.why_no_offers = str(error)
+        raise ObstacleError(Reason.NO_JOB, error) from None
+    model.runtime.keep_new_weights()  # To copy them from rank 0 would need the other groups.
 
 
 def ranks_of_calls(

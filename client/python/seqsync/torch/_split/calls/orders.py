@@ -95,6 +95,7 @@ class CallOrder(NamedTuple):
 
     path: str  # of the called module in its model
     method: str
+    is_training: bool  # that module
     positional: int  # the number of such arguments
     generators: list[torch.device]  # of the random generators among the arguments
     line: str
@@ -124,6 +125,7 @@ def describe(
     return CallOrder(
         path=model.name_of(call.module).partition(" ")[2],
         method=_method_of(call),
+        is_training=call.module.training,
         positional=len(call.args),
         generators=[x.device for x in kept],
         line=source_line(),
@@ -163,6 +165,8 @@ def serving(order: CallOrder, device: torch.device) -> Iterator[None]:
         order.settings.apply()
         stack.enter_context(torch.inference_mode(order.is_inference))
         stack.enter_context(torch.set_grad_enabled(order.has_gradients))
+        for kind in {"cpu", device.type}:  # This rank may be inside a block of its own script.
+            stack.enter_context(torch.autocast(kind, enabled=False))
         stack.enter_context(order.surroundings.entered())
         if order.default_device:
             stack.enter_context(_local(order.default_device, device))
@@ -179,7 +183,9 @@ def make_call(root: nn.Module, order: CallOrder, device: torch.device) -> Any:
         args = [torch.zeros((1,) * 5, device=device)]
     generators = (torch.Generator(_local(x, device)) for x in order.generators)
     kwargs = {f"generator {i}": x for i, x in enumerate(generators)}
-    return getattr(root.get_submodule(order.path), order.method)(*args, **kwargs)
+    module = root.get_submodule(order.path)
+    with patched(module, "training", order.is_training):
+        return getattr(module, order.method)(*args, **kwargs)
 
 
 def _local(owners: torch.device, own: torch.device) -> torch.device:

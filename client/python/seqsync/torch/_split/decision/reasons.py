@@ -82,6 +82,11 @@ class Reason(enum.Enum):
         True,
         _ON_ALL_RANKS,
     )
+    TRIES_ALONE = _Entry(
+        WHOLE,
+        "the other ranks wait, and serve it only if it runs out of memory",
+        remedy=_SPLIT_MORE,
+    )
     JOINED = _Entry(WHOLE, "some ranks wait in DDP's join", True)
     OTHER_WEIGHTS = _Entry(WHOLE, "the ranks have different weights in it", True)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import functools
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeVar
 
@@ -17,7 +18,7 @@ from seqsync.torch._split.decision.agreement import Summary
 from seqsync.torch._split.model.failures import Failures
 from seqsync.torch._split.model.wrapped import WrappedModel
 from seqsync.torch._split.reporting.training import training
-from seqsync.torch._split.waiting import offers
+from seqsync.torch._split.waiting import idle, offers
 
 T = TypeVar("T")
 
@@ -73,7 +74,19 @@ class Meetings:
         kind = f"{job} {self._model.name_of(module)} {module.training} {torch.is_grad_enabled()}"
         needs_all_groups = self._model.adapter is None or self._model.communicates
         size = torch.distributed.get_world_size() if needs_all_groups else self._model.run.size()
-        return offers.offer(kind, size, needs_turns, seconds, line, place)
+        offer = functools.partial(offers.offer, kind, size, needs_turns, seconds, line, place)
+        return idle.rank.wait(("offer", size), offer) if line else offer()
+
+    def place(self, kind: str) -> offers.Place:
+        """Names a wait before a training call. See Note [Waiting ranks] in waiting/idle.py."""
+        model = self._model
+        name = model.runtime.jobs.name if model.adapter else type(model.module).__name__
+        size = model.run.size() if kind == "meeting" else torch.distributed.get_world_size()
+        return f"{kind} {name}", size
+
+    def interrupt(self) -> None:
+        """Ends the wait of the others in `have_all_come`, without a call."""
+        self._intents_of_all(Intent.CONTINUE)
 
     def offer_backward(
         self, number: int, line: str, reason: Meeting = Meeting.BACKWARD
@@ -107,11 +120,11 @@ class Meetings:
         assert self._model.adapter
         if self._model.is_in_step and not self._model.adapter.reads.expects_absence:
             return True  # A rank whose passes have collectives of all ranks cannot be alone.
-        begun = compat.collectives_begun()
-        if self._alone_since == begun:
+        if self._alone_since == compat.collectives_begun():
             return False
-        intents = self._intents_of_all(Intent.CALL)
-        self._alone_since = begun if Intent.AWAY in intents else None
+        meet = functools.partial(self._intents_of_all, Intent.CALL)
+        intents = idle.rank.wait(self.place("meeting"), meet)
+        self._alone_since = compat.collectives_begun() if Intent.AWAY in intents else None
         self.others_are_in_backward = Intent.CONTINUE in intents
         is_alone = bool(intents & {Intent.AWAY, Intent.CONTINUE})
         self._model.adapter.reads.expects_absence &= is_alone

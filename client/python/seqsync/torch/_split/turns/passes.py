@@ -187,7 +187,8 @@ class Passes:
         self.state.obstacle = None
         # Stopping a pass ends the job. Its collectives can instead run, if all ranks are in it.
         has_groups = self.model.has_several_groups or self.is_in_smaller_group
-        self.state.runs_collectives = is_first and turn.is_split and not has_groups
+        has_all_ranks = not (has_groups or self.state.is_lone)
+        self.state.runs_collectives = is_first and turn.is_split and has_all_ranks
         is_timed = turn.is_own and turn.is_split and not self.state.offer
         with self.model.replays.holds.timing_forward() if is_timed else contextlib.nullcontext():
             outcome = ForwardPass(turn).run()

@@ -26,7 +26,8 @@ import threading
 import time
 import zlib
 from collections import deque
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Protocol
 
 import torch.distributed as dist
 
@@ -44,6 +45,19 @@ _FOR_RANK_0_SECONDS = 0.5  # that another rank waits with a message
 _TIMEOUTS_MAX = 3  # in a row at one line, for a rank that has come there before
 _REMEMBERED = 64  # lines, and kinds of calls
 
+Place = tuple[str, int]  # at which a rank waits: its name, and the number of ranks that it needs
+Wait = tuple[Place, dict[str, int]]  # with the collectives that the rank had begun before
+
+
+class Waiter(Protocol):
+    """Stands for the waiting rank of idle.py."""
+
+    waits: Sequence[Wait]
+
+    def look(self) -> None: ...
+
+    def is_called(self) -> bool: ...
+
 
 class OfferResult(NamedTuple):
     """Says whether all ranks have made an offer, and whether any of them needs a turn."""
@@ -52,6 +66,7 @@ class OfferResult(NamedTuple):
     needs_turns: bool = False
     may_be_late: bool = False  # a missing rank has shown no sign, and so may still come
     other_place: str | None = None  # at which another rank offers the same kind of call
+    places: Sequence[Place] = ()  # at which a missing rank waits for this one
 
 
 class _Open(NamedTuple):
@@ -73,6 +88,7 @@ class _Offers:
     """Holds what this process remembers of its offers, and posts its progress."""
 
     def __init__(self) -> None:
+        self._waiter: Waiter | None = None
         self._reset(can_offer=True)
 
     def _reset(self, can_offer: bool) -> None:
@@ -103,6 +119,9 @@ class _Offers:
             atexit.register(self.stop)  # Since Python 3.13, a forked rank loses earlier handlers.
             _patches.group_functions.wrap(self._change_group)
         return True
+
+    def set_waiter(self, waiter: Waiter) -> None:
+        self._waiter = waiter
 
     def note_start(self) -> None:
         """Counts the start of a model's job, which waits for all ranks like a collective."""
@@ -164,7 +183,7 @@ class _Offers:
 
     def _enter(self, kind: str, place: str, size: int, needs_turns: bool) -> _Open:
         """Adds this rank to the counter."""
-        store = _store()
+        store = shared_store()
         key = f"{kind}/{place}"
         if needs_turns:  # before the offer, so that every rank sees it
             store.set(f"{key}/long", str(store.add(key, 0) // size))
@@ -191,31 +210,35 @@ class _Offers:
         self, own: _Open, ranks: range, seconds: float, site: int | None
     ) -> OfferResult | None:
         """Returns None once all ranks have come, or else the reason to withdraw."""
-        store = _store()
+        store = shared_store()
         start = _waits.running_time()
         peers = itertools.cycle(rank for rank in ranks if rank != dist.get_rank())
-        progress = self._progress()
+        progress = self.progress()
         timeouts = 0 if site is None else self._timeouts.count(site)
         while store.add(own.key, 0) < own.full_count:
+            if self._waiter and self._waiter.is_called():
+                return OfferResult("this rank serves the call of another")
             rank = next(peers)
-            post = store.compare_set(f"rank/{rank}", "", "[{}, null, []]")
-            counts, other, sites = json.loads(post)
+            post = store.compare_set(f"rank/{rank}", "", "[{}, null, [], []]")
+            counts, other, sites, waits = json.loads(post)
+            places = places_ahead(waits, progress)
             if any(counts.get(name, 0) > count for name, count in progress.items()):
-                return OfferResult(f"rank {rank} has gone on without it")
+                return OfferResult(f"rank {rank} has gone on without it", places=places)
             if other and _must_give_way(own, other := _Open(*other)):
                 place = other.place if own.is_needed and other.kind == own.kind else None
-                return OfferResult(f"rank {rank} makes another call", other_place=place)
+                why = f"rank {rank} makes another call"
+                return OfferResult(why, other_place=place, places=places)
             waited = _waits.running_time() - start
             if waited > seconds and site is not None:
                 self._timeouts.append(site)
             if waited > seconds or timeouts >= (_TIMEOUTS_MAX if site in sites else 1):
                 return OfferResult(f"a rank has not come within {seconds:.0f} s", may_be_late=True)
-            _pause(waited)
+            pause(waited)
         return None
 
     def _close(self, own: _Open) -> bool:
         """Withdraws the offer, and returns False if the last rank has come first."""
-        store = _store()
+        store = shared_store()
         self._open = None
         # Each withdrawal writes its own text for the number, to tell whose write has succeeded.
         spaces = " " * (dist.get_rank() + 1)
@@ -231,7 +254,7 @@ class _Offers:
     def has_been_long(self, name: str, is_long: bool) -> bool:
         """Returns whether any rank has had a long call of a model with this `name`."""
         try:
-            return bool(_store().add(f"long/{name}", int(is_long)))
+            return bool(shared_store().add(f"long/{name}", int(is_long)))
         except dist.DistError:
             self._can_offer = False
             return False
@@ -243,19 +266,19 @@ class _Offers:
         key = f"message/{zlib.crc32(message.encode(errors='replace'))}"
         deadline = time.monotonic() + (_FOR_RANK_0_SECONDS if dist.get_rank() else 0)
         try:
-            while time.monotonic() < deadline and not _store().add(key, 0):
+            while time.monotonic() < deadline and not shared_store().add(key, 0):
                 time.sleep(_POST_SECONDS)
-            return bool(_store().add(key, 1) == 1)
+            return bool(shared_store().add(key, 1) == 1)
         except dist.DistError:
             return True
 
     def are_equal(self, value: int) -> bool:
         """Returns whether all ranks pass the same `value`. It follows an accepted offer of all."""
         size = dist.get_world_size()
-        _store().set(f"value/{dist.get_rank()}", str(value))
+        shared_store().set(f"value/{dist.get_rank()}", str(value))
         if self.offer("comparison", size, False, LONG_WAIT_SECONDS).why_alone:
             return False
-        return len(set(_store().multi_get([f"value/{rank}" for rank in range(size)]))) == 1
+        return len(set(shared_store().multi_get([f"value/{rank}" for rank in range(size)]))) == 1
 
     def vote(self, flag: bool) -> bool:
         """Returns whether any rank passes True. Unlike a collective, it outlasts a failed job."""
@@ -264,27 +287,28 @@ class _Offers:
         self._open = None
         seconds = max(compat.group_timeouts(), default=LONG_WAIT_SECONDS)
         start = _waits.running_time()
-        while _store().add(own.key, 0) < own.full_count:
+        while shared_store().add(own.key, 0) < own.full_count:
             waited = _waits.running_time() - start
             if waited > seconds:
                 raise Error(f"a rank has not reached the next layer in {seconds:.0f} s", "TIMEOUT")
-            _pause(waited)
+            pause(waited)
         return _needs_turns(own, size)
 
     # Posting
 
-    def _progress(self) -> dict[str, int]:
+    def progress(self) -> dict[str, int]:
         own = {"starts": self._starts}
         return compat.collectives_begun() | _waits.collectives_begun(None) | own
 
     def _state(self) -> object:
-        return self._progress(), self._open, list(self._sites)
+        waits = self._waiter.waits if self._waiter else ()
+        return self.progress(), self._open, list(self._sites), waits
 
     def _post(self) -> None:
         with self._lock:
             state = self._state()
             if state != self._posted:
-                _store().set(f"rank/{dist.get_rank()}", json.dumps(state))
+                shared_store().set(f"rank/{dist.get_rank()}", json.dumps(state))
                 self._posted = state
 
     def _run(self) -> None:
@@ -294,9 +318,12 @@ class _Offers:
             phases.outside_pass.wait(_POST_SECONDS_IN_PASS)  # in which no rank of its group offers
             with contextlib.suppress(RuntimeError, ValueError):  # the script has ended its group
                 state = self._state()
-                if state == previous and state != self._posted:
+                if state == previous:
                     try:
-                        self._post()
+                        if state != self._posted:
+                            self._post()
+                        if self._waiter and self._waiter.waits:
+                            self._waiter.look()
                     except dist.DistError:
                         self._can_offer = False
                 previous = state
@@ -309,23 +336,33 @@ class _Offers:
             self._note_end(dist.group.WORLD)
 
 
-def _pause(waited: float) -> None:
+def places_ahead(waits: Sequence[Wait], progress: dict[str, int]) -> list[Place]:
+    """Returns the places of another rank's `waits`, from the one that follows this `progress`."""
+    for i, (_, before) in enumerate(waits):
+        if all(before.get(name, count) == count for name, count in progress.items()):
+            return [(name, size) for (name, size), _ in waits[i:]]
+    return []
+
+
+def pause(waited: float) -> None:
     _waits.note_wait()
     time.sleep(min(0.0002 + waited / 20, 0.05))
 
 
 def _needs_turns(accepted: _Open, size: int) -> bool:
-    latest_long = int(_store().compare_set(f"{accepted.key}/long", "", "-1"))
+    latest_long = int(shared_store().compare_set(f"{accepted.key}/long", "", "-1"))
     return latest_long == accepted.full_count // size - 1
 
 
 def _must_give_way(own: _Open, other: _Open) -> bool:
     if other.key == own.key or other < own:
         return False
-    return bool(_store().add(other.key, 0) < other.full_count)  # or else that post is outdated
+    return bool(
+        shared_store().add(other.key, 0) < other.full_count
+    )  # or else that post is outdated
 
 
-def _store() -> Any:
+def shared_store() -> Any:
     """Returns the script's store. torchrun may keep its contents over a restart."""
     return compat.store_for(f"offers/{attempt.name}")
 
@@ -333,6 +370,8 @@ def _store() -> Any:
 _offers = _Offers()
 are_possible = _offers.are_possible
 note_start = _offers.note_start
+set_waiter = _offers.set_waiter
+progress = _offers.progress
 offer = _offers.offer
 has_been_long = _offers.has_been_long
 is_first_with = _offers.is_first_with

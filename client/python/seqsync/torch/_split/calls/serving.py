@@ -1,0 +1,292 @@
+"""Lets the waiting ranks of a data-parallel job serve a call that one rank makes alone.
+
+That rank calls them away from their wait (waiting/idle.py), and sends an order (orders.py). Each
+then makes the call with its own copy of the model. Two offers check that all have got that far.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import weakref
+import zlib
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from seqsync import _patches
+from seqsync._patching import calling_first, patched
+from seqsync.errors import UnsupportedError
+from seqsync.torch._core import streams
+from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat, tree
+from seqsync.torch._models import wrap
+from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.wrap import Method
+from seqsync.torch._split import phases
+from seqsync.torch._split.backward.reducers import DdpReducer
+from seqsync.torch._split.calls import beginning, joining_facts, orders
+from seqsync.torch._split.model import watched
+from seqsync.torch._split.model.watched import MARK, WatchedModel
+from seqsync.torch._split.model.wrapped import VariableState
+from seqsync.torch._split.phases import Phase
+from seqsync.torch._split.reporting.training import training
+from seqsync.torch._split.turns.request import pack_arguments
+from seqsync.torch._split.waiting import idle, offers
+from seqsync.torch._split.waiting.obstacles import ObstacleError
+from seqsync.torch._split.waiting.offers import Place
+
+
+class Finder(NamedTuple):
+    """Finds the counterpart of another rank's model. finding.py has the unwatched ones."""
+
+    run: VariableState
+    candidates: Iterable[nn.Module]
+    watch: Callable[[nn.Module], object]
+
+    def by_name(self) -> dict[str, nn.Module]:
+        """Names each model by its job, or else by its position among those of its kind."""
+        self.run.find_models()
+        models = [x.module for x in watched.models() if not x.is_found]
+        models += [x for x in self.candidates if not vars(x).get(MARK) or _is_found_root(x)]
+        kinds = [(type(x).__qualname__, _is_wrapped(x)) for x in models]
+        named = {}
+        for i, (module, kind) in enumerate(zip(models, kinds, strict=True)):
+            model: WatchedModel | None = vars(module).get(MARK)
+            position = f"{kind} {kinds[:i].count(kind)} of {kinds.count(kind)}"
+            named[model.runtime.jobs.name if model and model.adapter else position] = module
+        return named
+
+    def name_of(self, model: WatchedModel) -> str | None:
+        names = (name for name, x in self.by_name().items() if vars(x) is vars(model.module))
+        return next(names, None)
+
+    def model_for(self, description: str) -> WatchedModel | None:
+        name, _, layout = description.rpartition(" ")
+        module = self.by_name().get(name)
+        if module is None or _layout_of(module) != layout:
+            return None
+        if not vars(module).get(MARK):
+            self.watch(module)
+        model: WatchedModel | None = vars(module).get(MARK)
+        return model if model and _can_serve(model) else None
+
+
+_finders: list[Finder] = []  # that of this process
+_refused: set[str] = set()  # the descriptions of models that some rank lacks
+_fitted: weakref.WeakKeyDictionary[nn.Module, list[int]] = weakref.WeakKeyDictionary()
+
+
+def _is_wrapped(module: nn.Module) -> bool:
+    return bool((model := vars(module).get(MARK)) and not model.is_found)
+
+
+def _is_found_root(module: nn.Module) -> bool:
+    model: WatchedModel = vars(module)[MARK]
+    return model.is_found and vars(model.module) is vars(module)
+
+
+def _layout_of(module: nn.Module) -> str:
+    """Returns a checksum of all that a turn cannot lend of the weights."""
+    weights = [(name, p.shape, p.dtype, p.device.type) for name, p in module.named_parameters()]
+    return str(zlib.crc32(repr(weights).encode()))
+
+
+def _can_serve(model: WatchedModel) -> bool:
+    if model.communicates or model.meetings.why_no_offers or tree.is_lazy(model.module):
+        return False
+    return model.is_on() and not (model.adapter and model.adapter.is_inside_unsplit)
+
+
+# The places at which a rank waits
+
+
+def install(finder: Finder) -> None:
+    """Has this rank serve lone calls, wherever it waits from now on."""
+    _finders[:] = [finder]
+    if idle.rank.serve:
+        return
+    offers.set_waiter(idle.rank)
+    idle.rank.serve = _serve
+    _patches.barrier.wrap(_barrier)
+    _patches.ddp_collectives.wrap(_rebuild_buckets, _sync_buffers)
+    _patches.transfers.wrap(calling_first(lambda: setattr(idle.rank, "has_transfers", True)))
+
+
+@compat.outside_graphs
+def _barrier(original: Method, group: dist.ProcessGroup, *args: Any, **kwargs: Any) -> object:
+    options = kwargs.get("opts")
+    is_plain = group is dist.group.WORLD and not getattr(options, "asyncOp", True)
+    if not (options and is_plain) or joining_facts.is_inside_call():
+        return original(group, *args, **kwargs)
+
+    def run() -> object:
+        work: Any = original(group, *args, **kwargs)
+        if work is not None:
+            work.wait()
+        return work
+
+    work = idle.rank.wait((f"barrier {options.device.type}", group.size()), run)
+    idle.rank.has_transfers = False
+    return work
+
+
+@compat.outside_graphs
+def _rebuild_buckets(original: Method, native: object) -> object:
+    """DDP does that once, in its second step."""
+    run = functools.partial(original, native)
+    model = _model_in_ddp()
+    return idle.rank.wait(model.meetings.place("buckets"), run) if model else run()
+
+
+@compat.outside_graphs
+def _sync_buffers(original: Method, ddp: Any) -> None:
+    call, model = phases.of_thread(Phase.IN_DDP), _model_in_ddp()
+    if call and model and vars(ddp).get(MARK) is model and not hasattr(ddp, "buffer_hook"):
+        idle.rank.launch(call, model.meetings.place("buffers"), functools.partial(original, ddp))
+    else:
+        original(ddp)
+
+
+def _model_in_ddp() -> WatchedModel | None:
+    """Returns the model whose DDP is about to call it."""
+    call = phases.of_thread(*Phase)
+    model = call.model if call and call.phase is Phase.IN_DDP else None
+    if not isinstance(model, WatchedModel) or model.reducer.is_in_join:
+        return None
+    return model
+
+
+def _way_to_join(place: Place, device: torch.device) -> Callable[[], object] | None:
+    """Returns a function that ends the others' wait at `place`, and changes nothing here."""
+    kind, _, name = place[0].partition(" ")
+    if kind == "offer":
+        return lambda: None
+    if kind == "barrier":
+        ids = [device.index] if name == "cuda" else None
+        return (
+            functools.partial(dist.barrier, device_ids=ids)
+            if name in ("cpu", device.type)
+            else None
+        )
+    models = [x for x in watched.models() if not x.is_found and x.meetings.place(kind) == place]
+    if len(models) != 1:
+        return None
+    (model,) = models
+    if kind in ("start", "meeting"):
+        return functools.partial(_join_meeting, model, kind)
+    ddp = model.reducer.ddp if isinstance(model.reducer, DdpReducer) else None
+    join = compat.rebuild_buckets if kind == "buckets" else compat.broadcast_copies_of_buffers
+    return ddp and functools.partial(join, ddp)
+
+
+def _join_meeting(model: WatchedModel, kind: str) -> None:
+    with phases.new_call(model, Phase.AGREEING):
+        if kind == "start":
+            model.begin_call()
+        else:
+            model.meetings.interrupt()
+
+
+# The rank with the call
+
+
+def can_order(model: WatchedModel, call: beginning.ScriptCall) -> bool:
+    """Returns whether other ranks could make this call, which has no gradients."""
+    if idle.rank.serve is None or idle.rank.has_transfers or call.module in model.layers:
+        return False
+    return _can_serve(model) and not (call.is_of_wrapper or wrap.is_compiled(call.method))
+
+
+def has_fitted(module: nn.Module, inputs: Inputs) -> bool:
+    """Returns whether no smaller call has run whole since the latest backward pass, or notes it."""
+    sizes = [training.backward_passes, *(n for x in tensors_of(inputs).values() for n in x.shape)]
+    before = _fitted.get(module, [])
+    if len(before) == len(sizes) and all(x <= y for x, y in zip(sizes, before, strict=True)):
+        return True
+    _fitted[module] = sizes
+    return False
+
+
+def ask(
+    model: WatchedModel,
+    call: beginning.ScriptCall,
+    inputs: Inputs,
+    places: Sequence[Place],
+    is_urgent: bool,
+) -> bool:
+    """Returns whether the ranks that wait at `places` have got the order for `call`."""
+    _fitted.clear()
+    device = _device_of(model)
+    joins = [_way_to_join(place, device) for place in places]
+    size = max(size for _, size in places)
+    name = _finders[0].name_of(model)
+    description = f"{name} {_layout_of(model.module)}"
+    if name is None or None in joins or size % _ranks_for(model):
+        return False
+    if description in _refused and not is_urgent:
+        return False
+    try:
+        order = orders.describe(model, call, pack_arguments(inputs, device), device)
+    except UnsupportedError:
+        return False
+
+    def join() -> None:
+        torch.cuda.empty_cache()  # NCCL allocates outside PyTorch, whose cache may be full.
+        with torch.inference_mode(False):
+            for function in filter(None, joins):
+                function()
+
+    if not idle.rank.ask(places, description, join, is_urgent):
+        return False
+    if _share(model, description, order) is None:
+        _refused.add(description)
+        return False
+    return True
+
+
+def _ranks_for(model: WatchedModel) -> int:
+    """All ranks start a model's job together."""
+    return model.run.size() if model.adapter else dist.get_world_size()
+
+
+def _device_of(model: WatchedModel) -> torch.device:
+    return streams.device_of(tree.device_of(model.module, ()))
+
+
+def _share(
+    model: WatchedModel, description: str, order: orders.CallOrder | None
+) -> orders.CallOrder | None:
+    """Returns the order of this rank's group. It travels in their job, and not in the store."""
+    if offers.offer(description, _ranks_for(model), False, idle.ANSWER_SECONDS).why_alone:
+        return None
+    with phases.new_call(model, Phase.AGREEING), contextlib.suppress(ObstacleError):
+        beginning.begin_offered_call(model)
+        model.runtime.revive()
+        return next(filter(None, model.runtime.group.objects(order)), None)
+    return None
+
+
+# A rank that serves it
+
+
+def _serve(request: idle.Request) -> None:
+    thread = joining_facts.thread
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(phases.outside_calls())
+        stack.enter_context(patched(thread, "step", None))
+        stack.enter_context(patched(thread, "vae_call", None))
+        model = _finders[0].model_for(request.model)
+        if model is None:
+            return
+        size = _ranks_for(model)
+        if dist.get_rank() // size != request.owner // size:
+            return
+        stack.enter_context(patched(model, "line", model.line))
+        if order := _share(model, request.model, None):
+            device = _device_of(model)
+            with orders.serving(order, device):
+                orders.make_call(model.module, order, device)
