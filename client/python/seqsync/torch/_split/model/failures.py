@@ -21,8 +21,10 @@ must agree on the failure with the other ranks, or `LostBatch` ends the run.
 
 from __future__ import annotations
 
+import contextlib
 import traceback
 from collections.abc import Callable
+from types import FrameType
 
 import torch
 
@@ -189,4 +191,15 @@ def free_activations(error: BaseException | None) -> None:
     """Clears the variables of the frames that `error` and its causes keep alive."""
     while error is not None:
         traceback.clear_frames(error.__traceback__)
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            _clear_callers(frame)
         error = error.__cause__
+
+
+def _clear_callers(frame: FrameType) -> None:
+    """Clears those that a shortened traceback leaves out, up to the first that still runs."""
+    with contextlib.suppress(RuntimeError):
+        caller: FrameType | None = frame
+        while caller:
+            current, caller = caller, caller.f_back
+            current.clear()
