@@ -104,8 +104,7 @@ def without_buffers(job):
     model = job.wrap()
     for owner in -1, 0, 0:
         alone(job, owner, job.nets[0])
-        with torch.autocast(job.device.type, torch.float16, enabled=False):
-            train(job, model)
+        train(job, model)
 
 
 def copies_in_no_wrapper(job):
@@ -201,7 +200,7 @@ def test_a_barrier_and_a_training_call(launch):
 
 @thorough
 def test_other_models_and_waits(launch):
-    loops = cases("DDP", through_ddp, behind_a_running_broadcast) + cases("none", without_buffers)
+    loops = cases("DDP", through_ddp, behind_a_running_broadcast) + cases("none", at_an_offer)
     launch(compare_loops, 2, FURTHER + loops)
 
 
@@ -211,11 +210,25 @@ def test_the_barriers_of_frameworks(launch, wrapper):
     launch(compare_loops, 2, [(wrapper, in_the_barrier_of_a_framework)])
 
 
-@pytest.mark.parametrize(
-    "size", [pytest.param(4, marks=thorough), pytest.param(2, marks=prerelease)]
-)
-def test_four_ranks(launch, size):
-    launch(compare_loops, size, USUAL, workers=4)
+@thorough
+def test_four_ranks(launch):
+    launch(compare_loops, 4, USUAL, workers=4)
+
+
+@expecting(whole=True)
+def beside_another_group(job):
+    """That group may pass DDP's broadcast of its buckets, and so the first call runs whole."""
+    model = job.wrap()
+    for owner, is_served in (0, False), (0, True), (-1, True):
+        train(job, model)
+        alone(job, owner, job.nets[0], is_served, calls=2)
+    train(job, model)
+
+
+@prerelease
+def test_two_groups(launch):
+    loops = cases("DDP", in_a_barrier, beside_another_group, copies_in_no_wrapper, at_an_offer)
+    launch(compare_loops, 2, loops, workers=4)
 
 
 @pytest.mark.parametrize(
@@ -412,7 +425,8 @@ def beside_a_stopped_rank():
         def ask(*args):
             os.kill(pids[1], signal.SIGSTOP)
             try:
-                return original(*args)
+                answers.append(original(*args))
+                return answers[-1]
             finally:
                 os.kill(pids[1], signal.SIGCONT)
 
@@ -422,15 +436,16 @@ def beside_a_stopped_rank():
         with splitting():
             train(job, model)
 
+    answers = []
     set_variable(2)
     with threshold("0"):
-        return run(loop, "DDP").warnings
+        run(loop, "DDP")
+    return answers
 
 
 @thorough
 def test_a_rank_that_does_not_answer(launch):
-    (warning,), _ = launch(beside_a_stopped_rank)
-    assert ALONE in warning
+    assert launch(beside_a_stopped_rank) == [[False], []]
 
 
 # Costs
@@ -499,5 +514,5 @@ def requests_by_length(folder):
 
 @thorough
 def test_under_auto_only_a_lack_of_memory_calls_the_others(gpus, tmp_path):
-    env = mock_gpu.settings(without_values=1, memory_mib=7000)
+    env = mock_gpu.settings(without_values=1, memory_mib=8000)
     assert gpus(requests_by_length, tmp_path, env=env) == [[0, 1], [0, 0]]

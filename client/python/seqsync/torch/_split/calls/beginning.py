@@ -180,7 +180,7 @@ class Beginning:
     def _have_all_come(self) -> bool:
         model = self._model
         if model.adapter is None:
-            idle.rank.wait(model.meetings.place("start"), model.begin_call)
+            idle.rank.wait(lambda: model.meetings.place("start"), model.begin_call)
         model.begin_call()
         if model.meetings.others_await_average() and not fitting_facts.position_of_call(model):
             return False

@@ -39,6 +39,8 @@ from seqsync.torch._split.waiting import idle, offers
 from seqsync.torch._split.waiting.obstacles import ObstacleError
 from seqsync.torch._split.waiting.offers import Place
 
+_BROADCASTS = "buckets", "buffers"  # of DDP
+
 
 class Finder(NamedTuple):
     """Finds the counterpart of another rank's model. finding.py has the unwatched ones."""
@@ -48,16 +50,14 @@ class Finder(NamedTuple):
     watch: Callable[[nn.Module], object]
 
     def by_name(self) -> dict[str, nn.Module]:
-        """Names each model by its job, or else by its position among those of its kind."""
+        """Names each model by its job, and then by its position among those of its kind."""
         self.run.find_models()
         models = [x.module for x in watched.models() if not x.is_found]
         models += [x for x in self.candidates if not vars(x).get(MARK) or _is_found_root(x)]
         kinds = [(type(x).__qualname__, _is_wrapped(x)) for x in models]
-        named = {}
+        named = {_job_of(x): x for x in models if _job_of(x)}
         for i, (module, kind) in enumerate(zip(models, kinds, strict=True)):
-            model: WatchedModel | None = vars(module).get(MARK)
-            position = f"{kind} {kinds[:i].count(kind)} of {kinds.count(kind)}"
-            named[model.runtime.jobs.name if model and model.adapter else position] = module
+            named[f"{kind} {kinds[:i].count(kind)} of {kinds.count(kind)}"] = module
         return named
 
     def name_of(self, model: WatchedModel) -> str | None:
@@ -78,6 +78,11 @@ class Finder(NamedTuple):
 _finders: list[Finder] = []  # that of this process
 _refused: set[str] = set()  # the descriptions of models that some rank lacks
 _fitted: weakref.WeakKeyDictionary[nn.Module, list[int]] = weakref.WeakKeyDictionary()
+
+
+def _job_of(module: nn.Module) -> str:
+    model: WatchedModel | None = vars(module).get(MARK)
+    return model.runtime.jobs.name if model and model.adapter else ""
 
 
 def _is_wrapped(module: nn.Module) -> bool:
@@ -112,8 +117,12 @@ def install(finder: Finder) -> None:
     offers.set_waiter(idle.rank)
     idle.rank.serve = _serve
     _patches.barrier.wrap(_barrier)
-    _patches.ddp_collectives.wrap(_rebuild_buckets, _sync_buffers)
-    _patches.transfers.wrap(calling_first(lambda: setattr(idle.rank, "has_transfers", True)))
+    _patches.ddp_collectives.wrap(*(functools.partial(_in_ddp, x) for x in _BROADCASTS))
+    _patches.transfers.wrap(calling_first(_note_transfer))
+
+
+def _note_transfer() -> None:
+    idle.rank.has_transfers |= not phases.is_busy()
 
 
 @compat.outside_graphs
@@ -129,35 +138,46 @@ def _barrier(original: Method, group: dist.ProcessGroup, *args: Any, **kwargs: A
             work.wait()
         return work
 
-    work = idle.rank.wait((f"barrier {options.device.type}", group.size()), run)
+    work = idle.rank.wait(lambda: (f"barrier {options.device.type}", group.size()), run)
     idle.rank.has_transfers = False
     return work
 
 
 @compat.outside_graphs
-def _rebuild_buckets(original: Method, native: object) -> object:
-    """DDP does that once, in its second step."""
-    run = functools.partial(original, native)
-    model = _model_in_ddp()
-    return idle.rank.wait(model.meetings.place("buckets"), run) if model else run()
-
-
-@compat.outside_graphs
-def _sync_buffers(original: Method, ddp: Any) -> None:
-    call, model = phases.of_thread(Phase.IN_DDP), _model_in_ddp()
-    if call and model and vars(ddp).get(MARK) is model and not hasattr(ddp, "buffer_hook"):
-        idle.rank.launch(call, model.meetings.place("buffers"), functools.partial(original, ddp))
-    else:
-        original(ddp)
-
-
-def _model_in_ddp() -> WatchedModel | None:
-    """Returns the model whose DDP is about to call it."""
+def _in_ddp(kind: str, original: Method, owner: object) -> object:
+    """Wraps a broadcast of DDP: that of its buffers, or of its new buckets in its second step."""
+    run = functools.partial(original, owner)
     call = phases.of_thread(*Phase)
     model = call.model if call and call.phase is Phase.IN_DDP else None
-    if not isinstance(model, WatchedModel) or model.reducer.is_in_join:
-        return None
-    return model
+    if not isinstance(model, WatchedModel) or not (ddp := _ddp_of(model)):
+        return run()
+    if owner is not ddp and owner is not ddp.reducer:
+        return run()
+    return idle.rank.wait(lambda: model.meetings.place(kind), run, call)
+
+
+def _ddp_of(model: WatchedModel) -> Any:
+    """Returns None unless the model has a DDP with the usual collectives."""
+    ddp = model.reducer.ddp if isinstance(model.reducer, DdpReducer) else None
+    return None if not ddp or model.reducer.is_in_join or hasattr(ddp, "buffer_hook") else ddp
+
+
+def _model_at(place: Place) -> WatchedModel | None:
+    kind, _, _ = place[0].partition(" ")
+    models = [x for x in watched.models() if not x.is_found and x.meetings.place(kind) == place]
+    return models[0] if len(models) == 1 else None
+
+
+def _up_to_meeting(places: Sequence[Place]) -> list[Place]:
+    """Adds the places that follow a broadcast of DDP. Other groups would not stop at those."""
+    model = _model_at(places[0])
+    if not (model and places[0][0].startswith(_BROADCASTS)):
+        return list(places)
+    if model.has_several_groups or not (ddp := _ddp_of(model)):
+        return []
+    kinds = ["buffers"] if places[0][0].startswith("buckets") and compat.syncs_buffers(ddp) else []
+    kinds.append("meeting" if model.adapter else "start")
+    return [places[0], *map(model.meetings.place, kinds)]
 
 
 def _way_to_join(place: Place, device: torch.device) -> Callable[[], object] | None:
@@ -165,22 +185,20 @@ def _way_to_join(place: Place, device: torch.device) -> Callable[[], object] | N
     kind, _, name = place[0].partition(" ")
     if kind == "offer":
         return lambda: None
-    if kind == "barrier":
-        ids = [device.index] if name == "cuda" else None
-        return (
-            functools.partial(dist.barrier, device_ids=ids)
-            if name in ("cpu", device.type)
-            else None
-        )
-    models = [x for x in watched.models() if not x.is_found and x.meetings.place(kind) == place]
-    if len(models) != 1:
-        return None
-    (model,) = models
-    if kind in ("start", "meeting"):
-        return functools.partial(_join_meeting, model, kind)
-    ddp = model.reducer.ddp if isinstance(model.reducer, DdpReducer) else None
-    join = compat.rebuild_buckets if kind == "buckets" else compat.broadcast_copies_of_buffers
-    return ddp and functools.partial(join, ddp)
+    if kind == "barrier" and name in ("cpu", device.type):
+        return functools.partial(dist.barrier, device_ids=None if name == "cpu" else [device.index])
+    model = _model_at(place)
+    if model and kind in _BROADCASTS:
+        join = compat.rebuild_buckets if kind == "buckets" else compat.broadcast_copies_of_buffers
+        return functools.partial(join, _ddp_of(model))
+    return model and functools.partial(_join_meeting, model, kind)
+
+
+def _join(places: Sequence[Place], device: torch.device) -> None:
+    joins = [_way_to_join(place, device) for place in places]
+    with torch.inference_mode(False):
+        for join in filter(None, joins):
+            join()
 
 
 def _join_meeting(model: WatchedModel, kind: str) -> None:
@@ -195,14 +213,16 @@ def _join_meeting(model: WatchedModel, kind: str) -> None:
 
 
 def can_order(model: WatchedModel, call: beginning.ScriptCall) -> bool:
-    """Returns whether other ranks could make this call, which has no gradients."""
+    """Returns whether other ranks could make this call."""
+    if torch.is_grad_enabled() or joining_facts.thread.step or compat.in_custom_function(None):
+        return False
     if idle.rank.serve is None or idle.rank.has_transfers or call.module in model.layers:
         return False
     return _can_serve(model) and not (call.is_of_wrapper or wrap.is_compiled(call.method))
 
 
 def has_fitted(module: nn.Module, inputs: Inputs) -> bool:
-    """Returns whether no smaller call has run whole since the latest backward pass, or notes it."""
+    """Returns whether a call as large has run since the latest backward pass, or notes this one."""
     sizes = [training.backward_passes, *(n for x in tensors_of(inputs).values() for n in x.shape)]
     before = _fitted.get(module, [])
     if len(before) == len(sizes) and all(x <= y for x, y in zip(sizes, before, strict=True)):
@@ -221,11 +241,13 @@ def ask(
     """Returns whether the ranks that wait at `places` have got the order for `call`."""
     _fitted.clear()
     device = _device_of(model)
-    joins = [_way_to_join(place, device) for place in places]
+    places = _up_to_meeting(places)
+    if not (places and all(_way_to_join(place, device) for place in places)):
+        return False
     size = max(size for _, size in places)
     name = _finders[0].name_of(model)
     description = f"{name} {_layout_of(model.module)}"
-    if name is None or None in joins or size % _ranks_for(model):
+    if name is None or size % _ranks_for(model):
         return False
     if description in _refused and not is_urgent:
         return False
@@ -236,9 +258,7 @@ def ask(
 
     def join() -> None:
         torch.cuda.empty_cache()  # NCCL allocates outside PyTorch, whose cache may be full.
-        with torch.inference_mode(False):
-            for function in filter(None, joins):
-                function()
+        _join(places, device)
 
     if not idle.rank.ask(places, description, join, is_urgent):
         return False
@@ -261,7 +281,8 @@ def _share(
     model: WatchedModel, description: str, order: orders.CallOrder | None
 ) -> orders.CallOrder | None:
     """Returns the order of this rank's group. It travels in their job, and not in the store."""
-    if offers.offer(description, _ranks_for(model), False, idle.ANSWER_SECONDS).why_alone:
+    kind = f"{description} {_job_of(model.module)}"
+    if offers.offer(kind, _ranks_for(model), False, idle.ANSWER_SECONDS).why_alone:
         return None
     with phases.new_call(model, Phase.AGREEING), contextlib.suppress(ObstacleError):
         beginning.begin_offered_call(model)
@@ -273,7 +294,10 @@ def _share(
 # A rank that serves it
 
 
-def _serve(request: idle.Request) -> None:
+def _serve(request: idle.Request, unreached: Sequence[Place]) -> None:
+    _join(unreached, torch.device("cpu"))
+    if not request.await_others():
+        return
     thread = joining_facts.thread
     with contextlib.ExitStack() as stack:
         stack.enter_context(phases.outside_calls())

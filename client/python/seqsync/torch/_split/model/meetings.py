@@ -75,7 +75,7 @@ class Meetings:
         needs_all_groups = self._model.adapter is None or self._model.communicates
         size = torch.distributed.get_world_size() if needs_all_groups else self._model.run.size()
         offer = functools.partial(offers.offer, kind, size, needs_turns, seconds, line, place)
-        return idle.rank.wait(("offer", size), offer) if line else offer()
+        return idle.rank.wait(lambda: ("offer", size), offer) if line else offer()
 
     def place(self, kind: str) -> offers.Place:
         """Names a wait before a training call. See Note [Waiting ranks] in waiting/idle.py."""
@@ -123,7 +123,7 @@ class Meetings:
         if self._alone_since == compat.collectives_begun():
             return False
         meet = functools.partial(self._intents_of_all, Intent.CALL)
-        intents = idle.rank.wait(self.place("meeting"), meet)
+        intents = idle.rank.wait(lambda: self.place("meeting"), meet)
         self._alone_since = compat.collectives_begun() if Intent.AWAY in intents else None
         self.others_are_in_backward = Intent.CONTINUE in intents
         is_alone = bool(intents & {Intent.AWAY, Intent.CONTINUE})

@@ -5,13 +5,16 @@
     dist.barrier()          # The other ranks wait here.
 
 Note [Waiting ranks]
-No turn can run behind a collective that some ranks have begun. But a meeting before each such
+No turn can run behind a collective that only some ranks have begun. But a meeting before each such
 collective would cost every job time. So a rank begins its wait as usual, and only notes where it
 is. The thread of offers.py posts that, and looks for a *request* while the wait lasts.
 
 It accepts one if its rank waits at the very collective that the requesting rank would begin next.
 Once all have accepted, that rank *joins* the wait, and so ends it. The others serve its call, and
 then begin their wait again. Until all have accepted, any rank may cancel, and nothing has changed.
+
+A rank may pass one of DDP's broadcasts without the missing rank. So a request lists all places up
+to the meeting of the training call, and each rank joins those that it has not reached.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import torch.distributed as dist
 
@@ -34,26 +37,39 @@ from seqsync.torch._split.waiting import offers
 from seqsync.torch._split.waiting.offers import Place
 
 T = TypeVar("T")
+Locate = Callable[[], Place]  # A place gets another name once its model has a job.
 
 ANSWER_SECONDS = 30.0  # for a rank that has accepted a request
-_LEAST_SECONDS = 0.1  # that a request stays open, after several have been in vain
+_VAIN_REQUESTS_MAX = 3  # in a row, each of which leaves the next a quarter of its time
 _LOOK_SECONDS_MAX = 0.25  # between two looks for a request, on up to 250 ranks
 _LOOK_SECONDS_FOR_RANK = 0.001  # All ranks share one store.
 
 
 class Request(NamedTuple):
-    """Asks `size` ranks to leave their `places`. It is stored as JSON."""
+    """Asks the others of `size` ranks to leave their `places`. It is stored as JSON."""
 
     key: str  # of a counter in the store. Each rank adds 1 to accept, and `size + 1` as it leaves.
     owner: int
     size: int
-    places: Sequence[Place]
+    places: list[Place]
     progress: dict[str, int]
     model: str
 
+    def count(self, added: int = 0) -> tuple[int, int]:
+        """Returns how many ranks have left, and how many have accepted."""
+        return divmod(offers.shared_store().add(self.key, added), self.size + 1)
 
-class _Launched(NamedTuple):
-    """Describes a collective of DDP's `call` that a GPU may still run, while the host goes on."""
+    def leave(self) -> bool:
+        """Returns whether all ranks have accepted. If not, this cancels the request."""
+        return self.count(self.size + 1)[1] == self.size
+
+    def await_others(self) -> bool:
+        """Returns whether all ranks have left their wait, so that none has an open offer."""
+        return _until(lambda: self.count()[0] == self.size, ANSWER_SECONDS)
+
+
+class _Passed(NamedTuple):
+    """Describes a collective of DDP's `call` that this rank has passed, perhaps before others."""
 
     call: weakref.ref[CallState]
     wait: offers.Wait
@@ -61,78 +77,65 @@ class _Launched(NamedTuple):
     repeat: Callable[[], object]
 
 
-class _Idle:
+class _Rank:
     """Holds the wait of this rank's main thread."""
 
     def __init__(self) -> None:
-        self.serve: Callable[[Request], None] | None = None
+        # It gets an accepted request, and the places of that which this rank has not reached.
+        self.serve: Callable[[Request, Sequence[Place]], None] | None = None
         self.has_transfers = False  # since the latest barrier. A turn might wait behind a `send`.
         self.waits: Sequence[offers.Wait] = ()
-        self._launched: _Launched | None = None
+        self._passed: list[_Passed] = []
         self._accepted: Request | None = None
         self._latest_key = ""  # of a request that it has accepted, which it may do only once
-        self._lock = threading.Lock()  # It is held for one write to the store.
+        self._lock = threading.Lock()  # It is held for two uses of the store.
         self._since = self._looked_at = 0.0
-        self._timeouts = 0  # in a row
+        self._vain_requests = 0
 
     # A waiting rank
 
-    def wait(self, place: Place, operation: Callable[[], T]) -> T:
-        """Runs `operation`, which needs all ranks of `place`, and again after each served call."""
-        if self.serve is None or self.has_transfers or not _is_in_script():
+    def wait(self, locate: Locate, operation: Callable[[], T], call: CallState | None = None) -> T:
+        """Runs `operation`, which needs all ranks of its place, and again after each served call.
+
+        If it is a broadcast of DDP, `call` is that of DDP.
+        """
+        if self.serve is None or self.has_transfers or self.waits or not _is_in_script():
             return operation()
         while True:
             progress = offers.progress()
-            launched = self._take_launched(progress)
+            passed = self._take_passed(progress)
             self._since = time.monotonic()
-            self.waits = *([launched.wait] if launched else []), (place, progress)
+            self.waits = waits = *(x.wait for x in passed), (locate(), progress)
             try:
                 result = operation()
             finally:
-                request = self._leave()
-            if request is None:
-                return result
-            if _await_others(request):
-                self.serve(request)
-            if launched and len(request.places) > 1:
-                launched.repeat()
+                with self._lock:
+                    self.waits = ()
+                    request, self._accepted = self._accepted, None
+                is_called = request and request.leave()
+            if not (request and is_called):
+                break
+            reached = len(offers.places_ahead(waits, request.progress))
+            self.serve(request, request.places[reached:])
+            for x in passed[len(waits) - reached :]:
+                x.repeat()
+        if call and (after := offers.progress()) != progress:
+            repeat = functools.partial(self.wait, locate, operation, call)
+            self._passed = [*passed, _Passed(weakref.ref(call), waits[-1], after, repeat)]
+        return result
 
-    def launch(self, call: CallState, place: Place, operation: Callable[[], object]) -> None:
-        """Like `wait`, for a collective of DDP's `call` that need not block the host."""
-        before: dict[str, int] = {}
-
-        def begin() -> None:
-            before.update(offers.progress())
-            operation()
-
-        self.wait(place, begin)
-        repeat = functools.partial(self.launch, call, place, operation)
-        self._launched = _Launched(weakref.ref(call), (place, before), offers.progress(), repeat)
-
-    def _take_launched(self, progress: dict[str, int]) -> _Launched | None:
-        """Returns that collective, if neither another nor the script's code has run since."""
-        launched, self._launched = self._launched, None
-        if launched is None or launched.progress_after != progress:
-            return None
+    def _take_passed(self, progress: dict[str, int]) -> list[_Passed]:
+        """Returns those collectives, if neither another nor the script's code has run since."""
+        passed, self._passed = self._passed, []
+        if not passed or passed[-1].progress_after != progress:
+            return []
         call = phases.of_thread(Phase.IN_DDP, Phase.AS_SCRIPT)
-        return launched if call and call is launched.call() else None
-
-    def _leave(self) -> Request | None:
-        """Ends the wait. It returns the request that all have accepted, and cancels any other."""
-        with self._lock:
-            self.waits = ()
-            request, self._accepted = self._accepted, None
-        if request is None:
-            return None
-        count = offers.shared_store().add(request.key, request.size + 1)
-        return request if count % (request.size + 1) == request.size else None
+        return passed if call and call is passed[-1].call() else []
 
     def is_called(self) -> bool:
         """Returns whether all have accepted a request. An offer then ends its wait by itself."""
         request = self._accepted
-        if request is None:
-            return False
-        return bool(offers.shared_store().add(request.key, 0) % (request.size + 1) == request.size)
+        return request is not None and request.count()[1] == request.size
 
     def look(self) -> None:
         """Accepts a request that matches the present wait. The thread of offers.py calls this."""
@@ -144,68 +147,62 @@ class _Idle:
         request = _posted_request()
         if request is None or request.key == self._latest_key:
             return
+        places = offers.places_ahead(waits, request.progress)
         is_asked = dist.get_rank() // request.size == request.owner // request.size
-        if is_asked and offers.places_ahead(waits, request.progress) == request.places:
+        if is_asked and places and places == request.places[: len(places)]:
             with self._lock:
-                if self.waits is waits and self._is_free():
-                    offers.shared_store().add(request.key, 1)
+                if self.waits is waits and (not self._accepted or _is_cancelled(self._accepted)):
+                    request.count(1)
                     self._accepted, self._latest_key = request, request.key
-
-    def _is_free(self) -> bool:
-        """Returns False while a request that this rank has accepted may still be served."""
-        earlier = self._accepted
-        if earlier is None:
-            return True
-        counter = offers.shared_store().add(earlier.key, 0)
-        return bool(counter > earlier.size and counter % (earlier.size + 1) != earlier.size)
 
     # The rank with the call
 
     def ask(
-        self, places: Sequence[Place], model: str, join: Callable[[], None], is_urgent: bool
+        self, places: list[Place], model: str, join: Callable[[], None], is_urgent: bool
     ) -> bool:
         """Returns whether the others have left their `places`, in which `join` takes part."""
         size = max(size for _, size in places)
-        key = f"request/{os.urandom(8).hex()}"
-        request = Request(key, dist.get_rank(), size, places, offers.progress(), model)
-        seconds = max(offers.WAIT_SECONDS / 4**self._timeouts, _LEAST_SECONDS)
-        store = offers.shared_store()
-        text = json.dumps(request)
-
-        def has_answer() -> bool:
-            return bool(store.add(key, 0) >= size - 1 or store.get("request").decode() != text)
-
-        store.set("request", text)
-        try:
-            is_answered = _until(has_answer, offers.LONG_WAIT_SECONDS if is_urgent else seconds)
-            is_accepted = int(store.compare_set(key, str(size - 1), str(size))) == size
-        finally:
-            store.compare_set("request", text, "null")
-        self._timeouts = 0 if is_answered else min(self._timeouts + 1, 3)
-        if is_accepted:
-            join()
-        store.add(key, size + 1)
-        return is_accepted and _await_others(request)
+        seconds = offers.WAIT_SECONDS / 4**self._vain_requests
+        deadline = _waits.running_time() + (offers.LONG_WAIT_SECONDS if is_urgent else seconds)
+        while (seconds := deadline - _waits.running_time()) > 0:  # A rank may move on, and cancel.
+            key = f"request/{os.urandom(8).hex()}"
+            request = Request(key, dist.get_rank(), size, places, offers.progress(), model)
+            _post(request, seconds)
+            if request.leave():
+                self._vain_requests = 0
+                join()
+                return request.await_others()
+            if _posted_request() != request:  # Another rank needs the others too.
+                return False
+        self._vain_requests = min(self._vain_requests + 1, _VAIN_REQUESTS_MAX)
+        return False
 
 
-def _is_in_script() -> bool:
-    is_main = threading.current_thread() is threading.main_thread()
-    return is_main and not (phases.is_in_backward() or phases.of_thread(*phases.PASSES))
+def _post(request: Request, seconds: float) -> None:
+    """Posts `request` in the place of any other, and accepts it if all others do in time."""
+    store = offers.shared_store()
+    others = request.size - 1
+    store.set("request", json.dumps(request))
+    _until(lambda: store.add(request.key, 0) >= others or _posted_request() != request, seconds)
+    store.compare_set(request.key, str(others), str(request.size))
 
 
 def _posted_request() -> Request | None:
-    fields: Any = json.loads(offers.shared_store().compare_set("request", "", "null"))
-    if fields is None:
+    fields = json.loads(offers.shared_store().compare_set("request", "", "false"))
+    if not fields:
         return None
     request = Request(*fields)
     return request._replace(places=[(name, size) for name, size in request.places])
 
 
-def _await_others(request: Request) -> bool:
-    """Returns whether all ranks have left their wait, so that no earlier offer is still open."""
-    store = offers.shared_store()
-    all_left = request.size * (request.size + 1)
-    return _until(lambda: store.add(request.key, 0) >= all_left, ANSWER_SECONDS)
+def _is_cancelled(request: Request) -> bool:
+    left, accepted = request.count()
+    return left > 0 and accepted < request.size
+
+
+def _is_in_script() -> bool:
+    is_main = threading.current_thread() is threading.main_thread()
+    return is_main and not (phases.is_in_backward() or phases.of_thread(*phases.PASSES))
 
 
 def _until(is_done: Callable[[], bool], seconds: float) -> bool:
@@ -218,4 +215,4 @@ def _until(is_done: Callable[[], bool], seconds: float) -> bool:
     return True
 
 
-rank = _Idle()
+rank = _Rank()
