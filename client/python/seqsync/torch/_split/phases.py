@@ -223,6 +223,10 @@ def new_call(model: CalledModel | None, phase: Phase = Phase.NEW) -> Iterator[Ca
             call.move_to(Phase.ENDED)
 
 
+def is_in_call() -> bool:
+    return bool(_thread.calls)
+
+
 def outside_calls() -> contextlib.AbstractContextManager[None]:
     """Returns a block in which this thread is inside no call, and may serve another rank's."""
     return patched(_thread, "calls", ())

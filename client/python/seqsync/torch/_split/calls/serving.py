@@ -127,9 +127,9 @@ def _note_transfer() -> None:
 
 @compat.outside_graphs
 def _barrier(original: Method, group: dist.ProcessGroup, *args: Any, **kwargs: Any) -> object:
-    options = kwargs.get("opts")
-    is_plain = group is dist.group.WORLD and not getattr(options, "asyncOp", True)
-    if not (options and is_plain) or joining_facts.is_inside_call():
+    options: Any = kwargs.get("opts")
+    is_usual = group is dist.group.WORLD and not getattr(options, "asyncOp", True)
+    if not is_usual or phases.is_in_call():
         return original(group, *args, **kwargs)
 
     def run() -> object:
@@ -138,7 +138,10 @@ def _barrier(original: Method, group: dist.ProcessGroup, *args: Any, **kwargs: A
             work.wait()
         return work
 
-    work = idle.rank.wait(lambda: (f"barrier {options.device.type}", group.size()), run)
+    def locate() -> Place:
+        return f"barrier {options.device and options.device.type}", group.size()
+
+    work = idle.rank.wait(locate, run, count=lambda: compat.collectives_begun_in(group))
     idle.rank.has_transfers = False
     return work
 

@@ -84,50 +84,69 @@ class _Rank:
         # It gets an accepted request, and the places of that which this rank has not reached.
         self.serve: Callable[[Request, Sequence[Place]], None] | None = None
         self.has_transfers = False  # since the latest barrier. A turn might wait behind a `send`.
-        self.waits: Sequence[offers.Wait] = ()
+        # The earlier waits of the same call, the place, the collectives begun, and the time
+        self._present: tuple[list[_Passed], Locate, dict[str, int], float] | None = None
         self._passed: list[_Passed] = []
         self._accepted: Request | None = None
+        self._reached = 0  # the number of its places at which this rank has waited
         self._latest_key = ""  # of a request that it has accepted, which it may do only once
         self._lock = threading.Lock()  # It is held for two uses of the store.
-        self._since = self._looked_at = 0.0
+        self._looked_at = 0.0
         self._vain_requests = 0
 
     # A waiting rank
 
-    def wait(self, locate: Locate, operation: Callable[[], T], call: CallState | None = None) -> T:
-        """Runs `operation`, which needs all ranks of its place, and again after each served call.
+    def wait(
+        self,
+        locate: Locate,
+        operation: Callable[[], T],
+        call: CallState | None = None,
+        count: Callable[[], dict[str, int]] = offers.progress,
+    ) -> T:
+        """Runs `operation`, and again after each call that this rank serves.
 
-        If it is a broadcast of DDP, `call` is that of DDP.
+        Args:
+            locate: Returns the place of this wait.
+            operation: Needs all ranks of that place.
+            call: That of DDP, if the operation is one of its broadcasts.
+            count: Returns the collectives begun, at least in the groups that the operation uses.
         """
-        if self.serve is None or self.has_transfers or self.waits or not _is_in_script():
+        if self.serve is None or self.has_transfers or self._present or not _is_in_script():
             return operation()
         while True:
-            progress = offers.progress()
-            passed = self._take_passed(progress)
-            self._since = time.monotonic()
-            self.waits = waits = *(x.wait for x in passed), (locate(), progress)
+            begun = count()
+            passed = self._take_passed(begun) if self._passed else []
+            self._present = passed, locate, begun, time.monotonic()
             try:
                 result = operation()
             finally:
                 with self._lock:
-                    self.waits = ()
+                    self._present = None
                     request, self._accepted = self._accepted, None
                 is_called = request and request.leave()
             if not (request and is_called):
                 break
-            reached = len(offers.places_ahead(waits, request.progress))
+            reached = self._reached
             self.serve(request, request.places[reached:])
-            for x in passed[len(waits) - reached :]:
+            for x in passed[len(passed) + 1 - reached :]:
                 x.repeat()
-        if call and (after := offers.progress()) != progress:
+        if call and (after := count()) != begun:
             repeat = functools.partial(self.wait, locate, operation, call)
-            self._passed = [*passed, _Passed(weakref.ref(call), waits[-1], after, repeat)]
+            self._passed = [*passed, _Passed(weakref.ref(call), (locate(), begun), after, repeat)]
         return result
+
+    @property
+    def waits(self) -> list[offers.Wait]:
+        """Describes the present wait. The thread of offers.py does that, so it delays no rank."""
+        if (present := self._present) is None:
+            return []
+        passed, locate, begun, _ = present
+        return [*(x.wait for x in passed), (locate(), offers.progress() | begun)] if begun else []
 
     def _take_passed(self, progress: dict[str, int]) -> list[_Passed]:
         """Returns those collectives, if neither another nor the script's code has run since."""
         passed, self._passed = self._passed, []
-        if not passed or passed[-1].progress_after != progress:
+        if passed[-1].progress_after != progress:
             return []
         call = phases.of_thread(Phase.IN_DDP, Phase.AS_SCRIPT)
         return passed if call and call is passed[-1].call() else []
@@ -139,21 +158,25 @@ class _Rank:
 
     def look(self) -> None:
         """Accepts a request that matches the present wait. The thread of offers.py calls this."""
-        waits, now = self.waits, time.monotonic()
-        interval = min((now - self._since) / 10, _LOOK_SECONDS_MAX)
+        present, now = self._present, time.monotonic()
+        if present is None:
+            return
+        interval = min((now - present[-1]) / 10, _LOOK_SECONDS_MAX)
         if now - self._looked_at < max(interval, dist.get_world_size() * _LOOK_SECONDS_FOR_RANK):
             return
         self._looked_at = now
         request = _posted_request()
         if request is None or request.key == self._latest_key:
             return
-        places = offers.places_ahead(waits, request.progress)
+        places = offers.places_ahead(self.waits, request.progress)
         is_asked = dist.get_rank() // request.size == request.owner // request.size
         if is_asked and places and places == request.places[: len(places)]:
             with self._lock:
-                if self.waits is waits and (not self._accepted or _is_cancelled(self._accepted)):
+                is_free = self._accepted is None or _is_cancelled(self._accepted)
+                if self._present is present and is_free:
                     request.count(1)
                     self._accepted, self._latest_key = request, request.key
+                    self._reached = len(places)
 
     # The rank with the call
 
@@ -201,8 +224,8 @@ def _is_cancelled(request: Request) -> bool:
 
 
 def _is_in_script() -> bool:
-    is_main = threading.current_thread() is threading.main_thread()
-    return is_main and not (phases.is_in_backward() or phases.of_thread(*phases.PASSES))
+    is_main = threading.get_ident() == threading.main_thread().ident
+    return is_main and phases.outside_pass.is_set() and not phases.is_in_backward()
 
 
 def _until(is_done: Callable[[], bool], seconds: float) -> bool:

@@ -52,7 +52,8 @@ Wait = tuple[Place, dict[str, int]]  # with the collectives that the rank had be
 class Waiter(Protocol):
     """Stands for the waiting rank of idle.py."""
 
-    waits: Sequence[Wait]
+    @property
+    def waits(self) -> Sequence[Wait]: ...
 
     def look(self) -> None: ...
 
@@ -322,7 +323,7 @@ class _Offers:
                     try:
                         if state != self._posted:
                             self._post()
-                        if self._waiter and self._waiter.waits:
+                        if self._waiter:
                             self._waiter.look()
                     except dist.DistError:
                         self._can_offer = False
