@@ -194,7 +194,7 @@ def _way_to_join(place: Place, device: torch.device) -> Callable[[], object] | N
     if model and kind in _BROADCASTS:
         join = compat.rebuild_buckets if kind == "buckets" else compat.broadcast_copies_of_buffers
         return functools.partial(join, _ddp_of(model))
-    return model and functools.partial(_join_meeting, model, kind)
+    return functools.partial(_join_meeting, model, kind) if model else None
 
 
 def _join(places: Sequence[Place], device: torch.device) -> None:

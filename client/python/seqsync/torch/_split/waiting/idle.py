@@ -55,17 +55,17 @@ class Request(NamedTuple):
     progress: dict[str, int]
     model: str
 
-    def count(self, added: int = 0) -> tuple[int, int]:
+    def tally(self, added: int = 0) -> tuple[int, int]:
         """Returns how many ranks have left, and how many have accepted."""
-        return divmod(offers.shared_store().add(self.key, added), self.size + 1)
+        return divmod(int(offers.shared_store().add(self.key, added)), self.size + 1)
 
     def leave(self) -> bool:
         """Returns whether all ranks have accepted. If not, this cancels the request."""
-        return self.count(self.size + 1)[1] == self.size
+        return self.tally(self.size + 1)[1] == self.size
 
     def await_others(self) -> bool:
         """Returns whether all ranks have left their wait, so that none has an open offer."""
-        return _until(lambda: self.count()[0] == self.size, ANSWER_SECONDS)
+        return _until(lambda: self.tally()[0] == self.size, ANSWER_SECONDS)
 
 
 class _Passed(NamedTuple):
@@ -154,7 +154,7 @@ class _Rank:
     def is_called(self) -> bool:
         """Returns whether all have accepted a request. An offer then ends its wait by itself."""
         request = self._accepted
-        return request is not None and request.count()[1] == request.size
+        return request is not None and request.tally()[1] == request.size
 
     def look(self) -> None:
         """Accepts a request that matches the present wait. The thread of offers.py calls this."""
@@ -174,7 +174,7 @@ class _Rank:
             with self._lock:
                 is_free = self._accepted is None or _is_cancelled(self._accepted)
                 if self._present is present and is_free:
-                    request.count(1)
+                    request.tally(1)
                     self._accepted, self._latest_key = request, request.key
                     self._reached = len(places)
 
@@ -219,7 +219,7 @@ def _posted_request() -> Request | None:
 
 
 def _is_cancelled(request: Request) -> bool:
-    left, accepted = request.count()
+    left, accepted = request.tally()
     return left > 0 and accepted < request.size
 
 
