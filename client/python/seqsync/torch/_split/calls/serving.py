@@ -260,7 +260,8 @@ def ask(
         return False
 
     def join() -> None:
-        torch.cuda.empty_cache()  # NCCL allocates outside PyTorch, whose cache may be full.
+        if is_urgent:  # NCCL allocates outside PyTorch, whose cache the failed call has filled.
+            torch.cuda.empty_cache()
         _join(places, device)
 
     if not idle.rank.ask(places, description, join, is_urgent):
