@@ -167,7 +167,7 @@ def logging_hook(job):
     train(job, model, steps=2)
 
 
-@expecting(whole=True, warning="does not seem to average its gradients.*parallelize")
+@expecting(whole=True, warning="does not seem to average its gradients.*=single")
 def never_averaged(job):
     model = job.wrap()
     for _ in range(3):

@@ -272,6 +272,17 @@ TURNS = Feature(
     },
 )
 
+DDP_BROADCASTS = Feature(
+    "serving a call of one rank while the others wait in DDP",
+    {
+        "torch.distributed.Reducer": "_rebuild_buckets",
+        "torch.nn.parallel.DistributedDataParallel": """
+            _assign_modules_buffers _check_sync_bufs_pre_fwd _default_broadcast_coalesced
+            _sync_buffers""",
+    },
+    fallback="such a call runs whole",
+)
+
 HELPERS = Feature(
     "SEQSYNC_SPLIT=single",
     {"torch.Tensor": "_make_subclass", "torch.nn.Module": "_apply"},

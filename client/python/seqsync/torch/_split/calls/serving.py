@@ -22,7 +22,7 @@ from seqsync._patching import calling_first, patched
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
 from seqsync.torch._core.structure import tensors_of
-from seqsync.torch._internals import compat, tree
+from seqsync.torch._internals import compat, private_names, tree
 from seqsync.torch._models import wrap
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.wrap import Method
@@ -178,6 +178,8 @@ def _up_to_meeting(places: Sequence[Place]) -> list[Place]:
         return list(places)
     if model.has_several_groups or not (ddp := _ddp_of(model)):
         return []
+    if not private_names.DDP_BROADCASTS.check():
+        return []
     kinds = ["buffers"] if places[0][0].startswith("buckets") and compat.syncs_buffers(ddp) else []
     kinds.append("meeting" if model.adapter else "start")
     return [places[0], *map(model.meetings.place, kinds)]
@@ -298,7 +300,7 @@ def _share(
 # A rank that serves it
 
 
-def _serve(request: idle.Request, unreached: Sequence[Place]) -> None:
+def _serve(request: idle.HelpRequest, unreached: Sequence[Place]) -> None:
     _join(unreached, torch.device("cpu"))
     if not request.await_others():
         return

@@ -45,7 +45,7 @@ _LOOK_SECONDS_MAX = 0.25  # between two looks for a request, on up to 250 ranks
 _LOOK_SECONDS_FOR_RANK = 0.001  # All ranks share one store.
 
 
-class Request(NamedTuple):
+class HelpRequest(NamedTuple):
     """Asks the others of `size` ranks to leave their `places`. It is stored as JSON."""
 
     key: str  # of a counter in the store. Each rank adds 1 to accept, and `size + 1` as it leaves.
@@ -82,12 +82,12 @@ class _Rank:
 
     def __init__(self) -> None:
         # It gets an accepted request, and the places of that which this rank has not reached.
-        self.serve: Callable[[Request, Sequence[Place]], None] | None = None
+        self.serve: Callable[[HelpRequest, Sequence[Place]], None] | None = None
         self.has_transfers = False  # since the latest barrier. A turn might wait behind a `send`.
         # The earlier waits of the same call, the place, the collectives begun, and the time
         self._present: tuple[list[_Passed], Locate, dict[str, int], float] | None = None
         self._passed: list[_Passed] = []
-        self._accepted: Request | None = None
+        self._accepted: HelpRequest | None = None
         self._reached = 0  # the number of its places at which this rank has waited
         self._latest_key = ""  # of a request that it has accepted, which it may do only once
         self._lock = threading.Lock()  # It is held for two uses of the store.
@@ -189,7 +189,7 @@ class _Rank:
         deadline = _waits.running_time() + (offers.LONG_WAIT_SECONDS if is_urgent else seconds)
         while (seconds := deadline - _waits.running_time()) > 0:  # A rank may move on, and cancel.
             key = f"request/{os.urandom(8).hex()}"
-            request = Request(key, dist.get_rank(), size, places, offers.progress(), model)
+            request = HelpRequest(key, dist.get_rank(), size, places, offers.progress(), model)
             _post(request, seconds)
             if request.leave():
                 self._vain_requests = 0
@@ -201,7 +201,7 @@ class _Rank:
         return False
 
 
-def _post(request: Request, seconds: float) -> None:
+def _post(request: HelpRequest, seconds: float) -> None:
     """Posts `request` in the place of any other, and accepts it if all others do in time."""
     store = offers.shared_store()
     others = request.size - 1
@@ -210,15 +210,15 @@ def _post(request: Request, seconds: float) -> None:
     store.compare_set(request.key, str(others), str(request.size))
 
 
-def _posted_request() -> Request | None:
+def _posted_request() -> HelpRequest | None:
     fields = json.loads(offers.shared_store().compare_set("request", "", "false"))
     if not fields:
         return None
-    request = Request(*fields)
+    request = HelpRequest(*fields)
     return request._replace(places=[(name, size) for name, size in request.places])
 
 
-def _is_cancelled(request: Request) -> bool:
+def _is_cancelled(request: HelpRequest) -> bool:
     left, accepted = request.tally()
     return left > 0 and accepted < request.size
 
