@@ -238,6 +238,7 @@ def in_dispatch_mode(compat):
 
 # What needs each feature, given `compat`.
 USES = {
+    "DDP_BROADCASTS": lambda _: private_names.DDP_BROADCASTS.check(),
     "PROFILER": lambda compat: compat.is_profiling(),
     "RETAIN_GRAPH": lambda compat: compat.may_retain_graph(),
     "SAVES": lambda _: writes.stopping_at_files(only_appends=False),
