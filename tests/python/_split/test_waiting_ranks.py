@@ -210,7 +210,7 @@ def test_the_barriers_of_frameworks(launch, wrapper):
     launch(compare_loops, 2, [(wrapper, in_the_barrier_of_a_framework)])
 
 
-@thorough
+@prerelease
 def test_four_ranks(launch):
     launch(compare_loops, 4, USUAL, workers=4)
 
@@ -359,6 +359,7 @@ def with_gradients_or_compiled(job):
     dist.barrier()
 
 
+@thorough
 def test_other_waits_leave_the_call_whole(launch):
     launch(compare_loops, 2, cases("DDP", paired_with_another_barrier, other_waits))
 
