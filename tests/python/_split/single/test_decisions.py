@@ -39,6 +39,15 @@ def test_it_finishes_on_gpus_that_are_too_small_or_says_why_not(place, machine):
     )
 
 
+@on(GPUS)
+def test_the_prediction_counts_the_casts_of_a_frozen_head(place, machine):
+    plain = run(place, machine, "sizes.py", "head_in_chunks", split="", **WITHOUT_VALUES)
+    peak = plain.cases["head_in_chunks"].results["peak"].item()
+    split = run(place, machine, "sizes.py", "head_in_chunks", split="single", **WITHOUT_VALUES)
+    (predicted,) = re.findall(r"predicted whole: ([\d.]+) GiB", split.cases["head_in_chunks"].log)
+    assert peak < float(predicted) * 2**30 < 1.5 * peak
+
+
 @on(GPUS, FOUR_GPUS)
 def test_accumulated_gradients_stay_on_the_gpu(place, machine):
     case = run(place, machine, "sizes.py", "accumulation", **WITHOUT_VALUES).cases["accumulation"]

@@ -387,9 +387,7 @@ def temporary_hook():
     def call(x):
         with model.blocks[0].register_forward_hook(functools.partial(scaled_output, factor=2)):
             output = model(x)
-        with torch.no_grad():
-            target = model(x)
-        return output - target
+        return output - model(x)
 
     return train(model, call=call)
 

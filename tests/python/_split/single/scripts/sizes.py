@@ -51,5 +51,27 @@ def accumulation():
     return {"to host": torch.tensor(seen["d2h"]), "gradients": torch.tensor(nbytes)}
 
 
+class WithFrozenHead(Denoiser):
+    def __init__(self):
+        super().__init__(width=1024)
+        self.last = torch.nn.Identity()
+        self.head = torch.nn.Linear(1024, 65536, bias=False, device="cuda").requires_grad_(False)
+
+    def forward(self, x):
+        return [self.head(rows) for rows in super().forward(x).split(128, 1)]
+
+
+def head_in_chunks():
+    """As in litgpt, a whole call saves a cast of the head for each chunk."""
+    model = WithFrozenHead()
+    for tokens in 2048, 2048:
+        with torch.autocast("cuda", torch.bfloat16):
+            chunks = model(torch.zeros(1, tokens, 8, device="cuda"))
+        labels = torch.zeros(128, dtype=torch.long, device="cuda")
+        sum(torch.nn.functional.cross_entropy(x[0].float(), labels) for x in chunks).backward()
+        del chunks
+    return peak()
+
+
 if __name__ == "__main__":
     common.main(globals())

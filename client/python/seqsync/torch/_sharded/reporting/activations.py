@@ -162,7 +162,7 @@ class Measurement:
         if storage := storage_of(x):
             self._created.pop(storage, None)
 
-    def record_logits(self, elements: int, weights: Sequence[Tensor]) -> None:
+    def record_logits(self, elements: int, weights: Sequence[Tensor], is_cast: bool) -> None:
         """Notes that a linear layer has deferred its result, and has copied its `weights`."""
         self._weights.update(map(storage_of, weights))
         weight = weights[0]
@@ -170,6 +170,8 @@ class Measurement:
         rows = chunk_rows(sys.maxsize, classes, width, weight.device)
         loss = LossMemory(classes, width, weight.nbytes, weight.requires_grad, rows)
         loss = self._losses.setdefault(weight.shape, loss)
+        if loss.elements and is_cast and not weight.requires_grad:
+            loss.further_casts += 1
         loss.elements += elements
         loss.largest = max(loss.largest, elements)
 

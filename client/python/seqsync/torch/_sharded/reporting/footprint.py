@@ -81,6 +81,7 @@ class LossMemory:
     elements: int = 0
     largest: int = 0  # of the chunks on which the model has run the head
     computed: float = 0  # the elements that this rank has had to compute after all
+    further_casts: int = 0  # Autocast casts a frozen head for each chunk, and autograd saves each.
 
     def totals(self) -> Totals:
         """Assumes a cross-entropy in float32, which keeps a result and has two gradients."""

@@ -103,7 +103,9 @@ def _end_operator(
             _record(measurement, x, cause)
     takes_logits = any(x.template is not None for x in split_operands)
     if split is not None and split.head and entries(split) and not takes_logits:
-        measurement.record_logits(split.numel(), split.head.weights)
+        copy = split.head.weights[0]
+        is_cast = any(x.shape == copy.shape and x.dtype != copy.dtype for x in operands)
+        measurement.record_logits(split.numel(), split.head.weights, is_cast)
     if split is None:
         measurement.end_span(1, cause)
     elif name == "dropout":  # one process keeps a mask too, beside the operand

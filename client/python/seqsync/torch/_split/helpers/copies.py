@@ -120,7 +120,7 @@ def settle(reach: Reach) -> None:
         torch.cuda.synchronize()
 
 
-class Placement:
+class SwappedWeights:
     """Remembers on which devices a block swapper has the weights before a call."""
 
     def __init__(self, reach: Reach) -> None:

@@ -8,7 +8,7 @@ import itertools
 import os
 import threading
 import weakref
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -86,7 +86,7 @@ class _Script:
         self.lock = threading.RLock()  # Any thread may call a model; the helpers need one order.
         self.numbers = itertools.count()  # of copies and calls
         self.copies: weakref.WeakKeyDictionary[WatchedModel, _Copy] = weakref.WeakKeyDictionary()
-        self._counts: Counter[str] = Counter()  # of the copies so far, by the model's class
+        self._counts: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
         self._dropped: deque[int] = deque()  # which the helpers still have
         self._environment: dict[str, str] = {}  # as they have it
         self._is_rank = False
@@ -179,8 +179,9 @@ class _Script:
                 f"each helper holds more than the weights of {name}: its code can reach "
                 f"{format_size(nbytes - own)} of other tensors, as through a hook or a reference"
             )
-        self._counts[name] += 1
-        if self._counts[name] > _USUAL_COPIES:
+        key = next(model.module.children(), model.module)  # The module's twin may be a new one.
+        self._counts[key] = self._counts.get(key, 0) + 1
+        if self._counts[key] > _USUAL_COPIES:
             model.say_once(
                 f"the helpers keep needing new copies of {name}, which takes time. Between its "
                 "calls, the script changes its modules, hooks or devices, or a value of a library, "
@@ -437,7 +438,7 @@ class _OrderingRouter(routes.Router):
         try:
             result = call.run()
         except BaseException:
-            call.placement.restore()
+            call.swapped.restore()
             raise
         copy.has_served = True
         model.count_call(self._module, call.passes.plan)
@@ -507,7 +508,7 @@ class _OrderedCall(turn.HelpedCall):
                 f"the call at {self.passes.line} must be repeated unsplit, since {reason}. But "
                 "the script has changed the model's layers since; do that after backward()"
             )
-        self.placement.restore()
+        self.swapped.restore()
 
     def _why_alone_in_backward(self) -> str | None:
         (script,) = _scripts

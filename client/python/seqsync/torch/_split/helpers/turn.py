@@ -125,7 +125,7 @@ class HelpedCall(CallInTurns):
     def __init__(self, passes: Passes, reach: Reach) -> None:
         super().__init__(passes)
         self._reach = reach
-        self.placement = copies.Placement(reach)
+        self.swapped = copies.SwappedWeights(reach)
 
     def _begin_backward(self) -> None:
         """Gives the helpers the script's weights again, since a later call may have had others."""

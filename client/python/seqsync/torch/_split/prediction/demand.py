@@ -204,6 +204,8 @@ class Demand:
             elements = growth * loss.elements
             if are_deferred:
                 total += loss.copied_bytes
+            elif torch.is_grad_enabled():
+                total += growth * loss.further_casts * loss.copied_bytes
             if not are_deferred or loss.computed or self.has_whole_logits:
                 total += LOGIT_BYTES * elements
                 continue
