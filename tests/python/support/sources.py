@@ -57,6 +57,10 @@ FOREIGN = {
     "compare.probe._names": "_hp_mapping",
     "compare.probe.recorder": "_exit",
     "_waits": "_replace",
+    "_launching.helpers": "_exit",
+    "compare.probe.__init__": "_exit",
+    "integrations.split.single": "_exit",
+    "torch._split.helpers": "_hf_hook _max_workers",
 }
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 

@@ -26,6 +26,8 @@ LOOPS = {
     "notebook": (4, 1),
     "rearranged_weights": (4, 3),
     "swapped_adapters": (4, 1),
+    "reordered_after_call": (4, 0),
+    "local_class": (4, 0),
     "global_hook": (4, 0),
     "replaced_weight": (4, 1),
     "settings_in_backward": (4, 0),

@@ -369,6 +369,29 @@ def swapped_adapters():
     return train(model, change, weights=lambda: [*model.parameters(), *adapters.parameters()])
 
 
+def reordered_after_call():
+    model = Denoiser()
+
+    def call(x):
+        output = model(x)
+        if model.calls == 2:
+            model.blocks[0], model.blocks[1] = model.blocks[1], model.blocks[0]
+        return output
+
+    return train(model, call=call)
+
+
+def local_class():
+    """Its method reads a variable that each turn must lend."""
+    gain = [1.0]
+
+    class Local(Block):
+        def forward(self, x):
+            return super().forward(x) * gain[0]
+
+    return train(Denoiser(Local), lambda step: gain.insert(0, 1 + step / 8))
+
+
 def global_hook():
     def hook(module, _inputs, output):
         return 2 * output if isinstance(module, Block) else None

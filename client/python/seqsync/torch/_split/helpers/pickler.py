@@ -277,6 +277,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 cloudpickle.unregister_pickle_by_value(module)
         for name in *_IMPLICIT_METHODS, *(_OF_METACLASS if issubclass(kind, type) else ()):
             members.pop(name, None)
+        members["__qualname__"] = kind.__qualname__  # which is a part of the paths in reach.py
         return reduced
 
     def _python_module(self, module: types.ModuleType) -> Any:

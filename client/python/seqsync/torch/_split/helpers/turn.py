@@ -12,10 +12,12 @@ from torch import Tensor
 from seqsync import _session
 from seqsync._launching import rendezvous
 from seqsync._launching.local_store import LocalStore
+from seqsync._patching import patched
 from seqsync.torch._core import streams
 from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._split import phases
+from seqsync.torch._split.backward.gradients import Grads
 from seqsync.torch._split.calls.beginning import Beginning, ScriptCall
 from seqsync.torch._split.helpers import copies
 from seqsync.torch._split.model import failures
@@ -126,6 +128,20 @@ class HelpedCall(CallInTurns):
         super().__init__(passes)
         self._reach = reach
         self.swapped = copies.SwappedWeights(reach)
+        # The ranks pair their gradients by position, and the script may change its model later.
+        self._leaves = self.model.weights.leaves() if passes.request.has_gradients else []
+
+    def backward(self, grads: Grads) -> Grads:
+        if self.wish and self.wish.weights:
+            named = set(map(id, self.wish.weights.values()))
+            weights = {i: p for i, p in enumerate(self._leaves) if id(p) in named}
+            self.wish = self.wish._replace(weights=weights)
+        with patched(self.model.weights, "of_call", self._leaves):
+            return super().backward(grads)
+
+    def serve_backward(self) -> None:
+        with patched(self.model.weights, "of_call", self._leaves):
+            super().serve_backward()
 
     def _begin_backward(self) -> None:
         """Gives the helpers the script's weights again, since a later call may have had others."""
