@@ -59,7 +59,8 @@ def test_loops_that_change_their_model(place, machine):
 def test_what_runs_whole_says_so_once_and_has_its_effects_once(place, machine):
     cases = compare(place, machine, "loops.py", *WHOLE)
     for name, cause in WHOLE.items():
-        assert [cause in x for x in cases[name].warnings] == [True], cases[name].log
+        count = 2 if name == "file_in_backward" else 1  # for that pass, and for the later calls
+        assert [cause in x for x in cases[name].warnings] == [True] * count, cases[name].log
     assert cases["temporary_hook"].turns == 4
 
 
