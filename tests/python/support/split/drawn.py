@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch import nn
 
 from support.split import drivers
-from support.split.jobs import PROBES, WIDTH, Net, count, counted, error
+from support.split.jobs import PROBES, WIDTH, Net, count, counted, error, own_rank
 from support.split.short import threshold
 from support.versions import has
 
@@ -32,7 +32,7 @@ class Drawn(Net):
         super().__init__(reentrant=script.reentrant)
         self.states = script.states
         self.norm = nn.BatchNorm1d(WIDTH) if "statistics" in self.states else nn.Identity()
-        self.generator = torch.Generator().manual_seed(dist.get_rank())
+        self.generator = torch.Generator().manual_seed(own_rank())
         self.calls = 0
         self.most_whole = int(script.threshold or LONGEST // 2)  # tokens, on 2 ranks
 

@@ -27,12 +27,16 @@ PROBES = {}  # `count` reaches them in a way that seqsync cannot follow, so no t
 
 
 def count(name, amount=1):
-    probes = globals()["PROBES"]
+    probes = globals().setdefault("PROBES", {})  # The helper of a script for one GPU has none.
     probes[name] = probes.get(name, 0) + amount
 
 
 def counted(name):
-    return globals()["PROBES"].get(name, 0)
+    return globals().get("PROBES", {}).get(name, 0)
+
+
+def own_rank():
+    return dist.get_rank() if dist.is_initialized() else 0
 
 
 class Block(nn.Module):
@@ -83,7 +87,7 @@ class Job:
     def __init__(self, wrapper, device="cpu"):
         self.wrapper = wrapper
         self.device = torch.empty(0, device=device).device  # with its index
-        self.rank = dist.get_rank()
+        self.rank = own_rank()
         self.log = []
         self.nets = []  # without wrappers
         self.roots = {}  # the outermost wrapper of each net that FSDP1 has
@@ -244,7 +248,7 @@ class Run(NamedTuple):
 
 
 def run(loop, wrapper, device="cpu"):
-    _reset_accelerate()
+    reset_accelerate()
     PROBES.clear()
     job = Job(wrapper, device)
     with warnings.catch_warnings(record=True) as caught:
@@ -256,7 +260,7 @@ def run(loop, wrapper, device="cpu"):
     return Run(job.change_of_weights(), job.log, draws, dict(PROBES), texts)
 
 
-def _reset_accelerate():
+def reset_accelerate():
     if state := sys.modules.get("accelerate.state"):
         gc.collect()
         state.AcceleratorState._reset_state(reset_partial_state=True)
