@@ -66,6 +66,7 @@ def expected_causes(script):
     in_backward = {source for source, site in script.values if site in READ_IN_BACKWARD}
     if goes_stale_before_backward(script) or in_backward & NEEDING_COPIES:
         causes.append("its turn has failed: (the ranks give|a repeat of|a hook has)")
+        causes.append("its turn has failed: the helpers do not run")
         causes.append("the helpers have had to drop their copy")
     if NEVER_SENT & {*script.edits, *dict(script.values)}:
         causes.append("its turn has failed")
@@ -100,7 +101,7 @@ def check_numbers(script, actual, plain):
 def check_routes(script, actual):
     causes = expected_causes(script)
     explained = [text for text in actual["warnings"] if any(re.search(x, text) for x in causes)]
-    notes = ["keep needing new copies", "the ranks make different uses of a sharded tensor"]
+    notes = ["keep needing new copies"]
     if "short call" in script.between and script.threshold:
         notes.append(r"splits only 0% of its FLOPs, with an input of shape \(1, 3, 16\)")
     for text in actual["warnings"]:

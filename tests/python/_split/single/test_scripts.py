@@ -35,6 +35,7 @@ LOOPS = {
 # What the one warning of each case says
 WHOLE = {
     "temporary_hook": "still needs the helpers' copy",
+    "alias_of_a_function": "different values to the backward method",
     "module_argument": "one of its arguments is a Identity",
     "network": "calls sendto",
     "native_write": "calls connect",

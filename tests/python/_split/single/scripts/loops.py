@@ -415,6 +415,28 @@ def temporary_hook():
     return train(model, call=call)
 
 
+class ScaledByAttribute(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad * scaled_output.gain
+
+
+class WithAlias(Block):
+    scale = ScaledByAttribute.apply
+
+    def forward(self, x):
+        return self.scale(super().forward(x))
+
+
+def alias_of_a_function():
+    """No turn lends the attribute of a function, so only the gradients show its change."""
+    return train(Denoiser(WithAlias), lambda step: setattr(scaled_output, "gain", 1 + step // 3))
+
+
 def module_argument():
     model = Denoiser()
     return train(model, call=lambda x: model(x, nn.Identity()))

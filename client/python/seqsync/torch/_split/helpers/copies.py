@@ -16,14 +16,16 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from seqsync._packages import package_of
 from seqsync._patching import patched
 from seqsync._script_files import is_of_library
 from seqsync.torch._core.consistency import differences, replicas
 from seqsync.torch._internals import compat
-from seqsync.torch._sharded.interop import custom
+from seqsync.torch._sharded.interop import custom, functions
 from seqsync.torch._split.helpers import pickler
+from seqsync.torch._split.sending import contents
 from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.state.saved import COPIED_ELEMENTS
 from seqsync.torch._transport.group import Group
@@ -42,13 +44,39 @@ class _Contents(NamedTuple):
     classes: Sequence[object]  # of the arguments, which a turn sends by name
     patches: list[LibraryPatch]
     rules: custom.Registered
+    next_hook: int  # the key that the script's next hook would get
 
 
 def dump(reach: Reach, module: nn.Module, classes: Sequence[object]) -> pickler.Dump:
     """Pickles `module`, whose code has this `reach`, and the `classes` of its arguments."""
     settle(reach)
-    contents = _Contents(module, classes, list(_patches_of_libraries(reach)), custom.registered())
-    return pickler.dump(contents, reach.modules)
+    _renew_aliases(reach)
+    patches = list(_patches_of_libraries(reach))
+    value = _Contents(module, classes, patches, custom.registered(), RemovableHandle.next_id)
+    return pickler.dump(value, reach.modules)
+
+
+def _renew_aliases(reach: Reach) -> None:
+    """Replaces values such as `swish = Swish.apply`, which go around our patch of that method.
+
+    The ranks could otherwise not compare what the function's backward method computes.
+    """
+    functions.install()
+    for table in (x for x in reach.objects.values() if not contents.is_opaque(x)):
+        values = contents.read(table)
+        pairs = values.items() if isinstance(values, dict) else enumerate(values)
+        renewed = {key: x.__self__.apply for key, x in pairs if _is_old_alias(x)}
+        if renewed and isinstance(values, dict):
+            contents.apply(table, renewed)
+        elif renewed:
+            items = [renewed.get(i, x) for i, x in enumerate(values)]
+            contents.apply(table, contents.Items(False, items))
+
+
+def _is_old_alias(x: Any) -> bool:
+    owner = x.__self__ if type(x) in (types.MethodType, types.BuiltinMethodType) else None
+    is_function = isinstance(owner, type) and issubclass(owner, torch.autograd.Function)
+    return is_function and bool(x == compat.raw_apply(x.__self__))
 
 
 def _patches_of_libraries(reach: Reach) -> Iterator[LibraryPatch]:
@@ -73,8 +101,8 @@ def _patches_of_libraries(reach: Reach) -> Iterator[LibraryPatch]:
 def _is_foreign(x: Any, owner: str, is_any_package: bool) -> bool:
     """Returns whether `x` is a function of the script, or else of another package than `owner`."""
     if type(x) in (dict, OrderedDict):  # a registry, as of attention functions or global hooks
-        functions = (y for y in list(x.values()) if type(y) is types.FunctionType)
-        return any(map(pickler.is_of_script, functions))
+        entries = (y for y in list(x.values()) if type(y) is types.FunctionType)
+        return any(map(pickler.is_of_script, entries))
     while type(x) in (functools.partial, staticmethod, classmethod):
         x = x.func if type(x) is functools.partial else x.__func__
     if type(x) is not types.FunctionType or x.__code__.co_filename.startswith("<"):
@@ -92,6 +120,8 @@ class LoadedCopy:
         self._contents: _Contents = self._loaded.value
         self.module = self._contents.module
         self.storages = self._loaded.storages
+        # A hook that this helper registers must not get the key of one that the copy has.
+        RemovableHandle.next_id = max(RemovableHandle.next_id, self._contents.next_hook)
 
     def install(self) -> contextlib.ExitStack:
         """Puts the script's variables and patches in place. The result undoes that.
