@@ -50,8 +50,10 @@ WHOLE = {
 @pytest.mark.cases(thorough=["2-gpus"], prerelease=["3-cpus", "4-gpus"])
 @on(CPUS, THREE_CPUS, GPUS, FOUR_GPUS)
 def test_loops_that_change_their_model(place, machine):
-    cases = compare(place, machine, "loops.py", *LOOPS)
-    assert routes(cases) == {name: (*counts, []) for name, counts in LOOPS.items()}
+    expected = {name: (*counts, []) for name, counts in LOOPS.items()}
+    if machine.has_gpus:  # The mock cannot run the kernels of sparse tensors.
+        del expected["sparse_gradients"]
+    assert routes(compare(place, machine, "loops.py", *expected)) == expected
 
 
 @pytest.mark.thorough

@@ -242,7 +242,8 @@ class _SingleWrappers(Wrappers):
             pickler.note_compiled(compiled, model, options)
             is_entry = getattr(model, "__name__", "") in _ENTRIES
             module = getattr(model, "__self__", None) if is_entry else model
-            if isinstance(module, sys.modules["torch.nn"].Module):
+            # A helper compiles a module while it is still loading that.
+            if isinstance(module, sys.modules["torch.nn"].Module) and not helpers.is_helper():
                 reason = "it is compiled as a whole; compile each of its layers"
                 self._leave_whole(module, reason, " unless it is a layer of another model")
         return compiled

@@ -29,13 +29,11 @@ def before_step() -> None:
 def warn_of_cache(run: VariableState, module: nn.Module, inputs: Inputs) -> None:
     """Tells a script for one GPU once that its helpers do not serve such a long call."""
     name = type(module).__name__
-    if not run.is_single or has_warned(("cache", name)):
+    if not run.is_single or has_warned("cache"):
         return
     if is_longer_than_prompt({k: x for k, x in inputs.items() if not is_cache(k, x)}):
         run.note_whole()
-        warn(
-            f"{name} runs unsplit in calls with a cache, such as those of generate", ("cache", name)
-        )
+        warn(f"{name} runs unsplit in calls with a cache, such as those of generate", "cache")
 
 
 def _report_small_calls() -> None:

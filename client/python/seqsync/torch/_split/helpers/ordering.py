@@ -338,6 +338,10 @@ class _OrderingRouter(routes.Router):
         passes = 3 if self._has_gradients else 1  # A backward pass takes the host twice as long.
         return cost._replace(overhead_ns=cost.overhead_ns * passes // 3)
 
+    def _is_long(self) -> bool:
+        """The script hears of lost helpers also if its calls fit, since they may get slower."""
+        return super()._is_long() or bool(_scripts[0].helpers.loss and self._has_many_tokens)
+
     def _accepted(self) -> routes.Route:
         self._state.fit_reason = Reason.TOO_LARGE
         return routes.Meet()

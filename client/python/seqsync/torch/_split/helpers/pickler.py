@@ -266,7 +266,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return Missing, (kind.__name__,)
         module = sys.modules.get(kind.__module__)
         if module is None or is_of_library(kind.__module__) or not kind.__flags__ & _IS_HEAP_TYPE:
-            return super().reducer_override(kind)
+            return _with_qualified_name(kind, super().reducer_override(kind))
         self._keep_name(kind)
         was_registered = kind.__module__ in cloudpickle.list_registry_pickle_by_value()
         cloudpickle.register_pickle_by_value(module)
@@ -277,8 +277,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 cloudpickle.unregister_pickle_by_value(module)
         for name in *_IMPLICIT_METHODS, *(_OF_METACLASS if issubclass(kind, type) else ()):
             members.pop(name, None)
-        members["__qualname__"] = kind.__qualname__  # which is a part of the paths in reach.py
-        return reduced
+        return _with_qualified_name(kind, reduced)
 
     def _python_module(self, module: types.ModuleType) -> Any:
         name = module.__name__
@@ -317,6 +316,14 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return reduce(x) if reduce else x.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
         except Exception:  # A class may raise anything to refuse a pickle.
             return missing
+
+
+def _with_qualified_name(kind: type, reduced: Any) -> Any:
+    """cloudpickle drops that of a class which it sends by value, but the ranks compare it."""
+    match reduced:
+        case (_, _, (dict(members), _), *_):
+            members["__qualname__"] = kind.__qualname__
+    return reduced
 
 
 def _paths_of(module: types.ModuleType) -> dict[str, object]:
