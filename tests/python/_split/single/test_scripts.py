@@ -47,7 +47,7 @@ WHOLE = {
 
 
 @pytest.mark.oldest
-@pytest.mark.cases(thorough=["2-gpus"], prerelease=["3-cpus", "4-gpus"])
+@pytest.mark.cases(prerelease=["3-cpus", "2-gpus", "4-gpus"])
 @on(CPUS, THREE_CPUS, GPUS, FOUR_GPUS)
 def test_loops_that_change_their_model(place, machine):
     expected = {name: (*counts, []) for name, counts in LOOPS.items()}
