@@ -140,9 +140,10 @@ def four_bits():
     trained = [p for p in model.parameters() if p.requires_grad]
     optimizer = bitsandbytes.optim.SGD8bit(trained, lr=0.1, momentum=0.9)
 
-    def step(_):
-        optimizer.step()
-        optimizer.zero_grad()
+    def step(earlier_calls):
+        if earlier_calls:
+            optimizer.step()
+            optimizer.zero_grad()
 
     return train(model, step, weights=lambda: trained[:1])
 
