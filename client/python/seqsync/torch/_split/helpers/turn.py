@@ -173,8 +173,7 @@ def prepare(
     copies.settle(reach)
     weights = copies.weights_of(reach)
     name = model.name_of(call.module)
-    leaves = model.weights.leaves() if torch.is_grad_enabled() else []
-    own = _Report(copies.outline(reach, weights, leaves))
+    own = _Report(copies.outline(reach, weights, model.weights.leaves()))
     if group.rank == 0:
         trainable = bytes(x.requires_grad for x in reach.weights.values())
         nbytes = sum(x.nbytes for x in arguments.tensors)
