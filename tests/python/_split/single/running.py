@@ -73,6 +73,8 @@ def variables_for(place, machine, split):
         variables |= build.environment() | build.variables_of_run(folder)
         variables["PYTHONPATH"] += f":{place.environment['PYTHONPATH']}"
         variables["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, range(machine.size if split else 1)))
+    else:
+        variables["DS_ACCELERATOR"] = "cpu"  # or DeepSpeed prints a warning with the time
     return variables
 
 
@@ -115,8 +117,8 @@ def compare(place, machine, script, *names, **variables):
             atol=2e-5,
             msg=lambda text, name=name, case=case: f"{name}: {text}\n{case.log}",
         )
-    assert split.output == plain.output
-    assert split.files.keys() == plain.files.keys()
+    assert split.output == plain.output, (split.output, plain.output)
+    assert split.files.keys() == plain.files.keys(), split.files.keys() ^ plain.files.keys()
     texts = [name for name in split.files if name.endswith(".txt")]
     assert [split.files[name] for name in texts] == [plain.files[name] for name in texts]
     return split.cases

@@ -55,11 +55,6 @@ def trainer():
 
 
 def trl():
-    with contextlib.redirect_stdout(io.StringIO()):  # DeepSpeed prints the time of its import.
-        return train_with_trl()
-
-
-def train_with_trl():
     import datasets
     import tokenizers
     import transformers
