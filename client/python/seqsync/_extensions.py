@@ -42,6 +42,11 @@ def call(name: str, function: Function, /, *args: Any, **kwargs: Any) -> Any:
     return run_on_plain_tensors(name, function, args, kwargs)
 
 
+def has_kernels(variables: dict[str, Any]) -> bool:
+    """Returns whether the module with these `variables` has a native function for tensors."""
+    return _Unbound in map(type, list(variables.values()))
+
+
 def _launcher(original: Function, kernel: object, grid: object) -> Function:
     return functools.partial(call, TRITON, original(kernel, grid))
 

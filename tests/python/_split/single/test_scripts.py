@@ -1,5 +1,7 @@
 """Scripts for one GPU get the plain run's numbers, output and files under SEQSYNC_SPLIT=single."""
 
+import re
+
 import pytest
 from _sharded.kernels.libraries import INSTALLED
 from support.processes import finish
@@ -31,14 +33,19 @@ LOOPS = {
     "global_hook": (4, 0),
     "replaced_weight": (4, 1),
     "settings_in_backward": (4, 0),
+    "uncalled_library": (4, 0),
 }
 # What the one warning of each case says
 WHOLE = {
     "temporary_hook": "still needs the helpers' copy",
     "alias_of_a_function": "different values to the backward method",
+    "alias_as_default": "call it by its class",
     "module_argument": "one of its arguments is a Identity",
     "network": "calls sendto",
-    "native_write": "calls connect",
+    "native_write": "calls sqlite3.connect",
+    "imported_ctypes": "calls ctypes.CDLL",
+    "alias_of_system": "calls system",
+    "open_database": "calls database.execute|Connection cannot be sent",  # by the first rank there
     "file_in_backward": "writes a file",
     "derivative": "torch.autograd.grad repeats the call",
     "compiled_model": "compile each of its layers",
@@ -63,7 +70,8 @@ def test_what_runs_whole_says_so_once_and_has_its_effects_once(place, machine):
     cases = compare(place, machine, "loops.py", *WHOLE)
     for name, cause in WHOLE.items():
         count = 2 if name == "file_in_backward" else 1  # for that pass, and for the later calls
-        assert [cause in x for x in cases[name].warnings] == [True] * count, cases[name].log
+        are_named = [bool(re.search(cause, x)) for x in cases[name].warnings]
+        assert are_named == [True] * count, cases[name].log
     assert cases["temporary_hook"].turns == 4
 
 

@@ -10,6 +10,7 @@ import sqlite3
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from os import system
 
 import common
 import torch
@@ -400,6 +401,17 @@ def global_hook():
         return train(Denoiser())
 
 
+class Debugged(Block):
+    def forward(self, x):
+        if isinstance(x, sqlite3.Row) or x.ndim == sqlite3.PARSE_DECLTYPES:
+            sqlite3.connect("never.db")
+        return super().forward(x)
+
+
+def uncalled_library():
+    return train(Denoiser(Debugged))
+
+
 # These run whole.
 
 
@@ -437,6 +449,15 @@ def alias_of_a_function():
     return train(Denoiser(WithAlias), lambda step: setattr(scaled_output, "gain", 1 + step // 3))
 
 
+class WithDefault(Block):
+    def forward(self, x, *, scale=ScaledByAttribute.apply):
+        return scale(super().forward(x))
+
+
+def alias_as_default():
+    return train(Denoiser(WithDefault), lambda step: setattr(scaled_output, "gain", 1 + step // 3))
+
+
 def module_argument():
     model = Denoiser()
     return train(model, call=lambda x: model(x, nn.Identity()))
@@ -471,6 +492,42 @@ def native_write():
     with contextlib.closing(sqlite3.connect("calls.db", isolation_level=None)) as database:
         database.execute("create table calls (number)")
         results = train(Denoiser(Recording, depth=1))
+        (rows,) = database.execute("select count(*) from calls").fetchone()
+    os.remove("calls.db")
+    return results | {"rows": torch.tensor(rows)}
+
+
+class WithEffect(Block):
+    def forward(self, x):
+        self.effect()
+        return super().forward(x)
+
+
+def with_effect(effect, **attributes):
+    """The lines of effects.txt show how often `effect` has run."""
+    model = Denoiser(WithEffect, depth=1)
+    vars(model.blocks[0]).update(attributes, effect=effect.__get__(model.blocks[0]))
+    return train(model)
+
+
+def imported_ctypes():
+    def effect(_):
+        import ctypes
+
+        ctypes.CDLL(None).system(b"echo ctypes >>effects.txt")
+
+    return with_effect(effect)
+
+
+def alias_of_system():
+    return with_effect(lambda _: system("echo system >>effects.txt"))
+
+
+def open_database():
+    with contextlib.closing(sqlite3.connect("calls.db", isolation_level=None)) as database:
+        database.execute("create table calls (number)")
+        insert = "insert into calls values (1)"
+        results = with_effect(lambda self: self.database.execute(insert), database=database)
         (rows,) = database.execute("select count(*) from calls").fetchone()
     os.remove("calls.db")
     return results | {"rows": torch.tensor(rows)}

@@ -21,12 +21,13 @@ from torch.utils.hooks import RemovableHandle
 from seqsync._packages import package_of
 from seqsync._patching import patched
 from seqsync._script_files import is_of_library
+from seqsync.errors import UnsupportedError
 from seqsync.torch._core.consistency import differences, replicas
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.interop import custom, functions
 from seqsync.torch._split.helpers import pickler
 from seqsync.torch._split.sending import contents
-from seqsync.torch._split.state.reach import Reach
+from seqsync.torch._split.state.reach import Reach, is_unpatched_apply, shown
 from seqsync.torch._split.state.saved import COPIED_ELEMENTS
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.parts import as_bytes, is_dense
@@ -50,7 +51,14 @@ class _Contents(NamedTuple):
 def dump(reach: Reach, module: nn.Module, classes: Sequence[object]) -> pickler.Dump:
     """Pickles `module`, whose code has this `reach`, and the `classes` of its arguments."""
     settle(reach)
-    _renew_aliases(reach)
+    functions.install()
+    if reach.aliases:
+        _renew_aliases(reach)
+        if paths := Reach(module, is_for_helpers=True).aliases:
+            raise UnsupportedError(
+                f"{shown(paths[0])} is the `apply` of an autograd function, in a tuple, a partial "
+                "or a default argument; call it by its class"
+            )
     patches = list(_patches_of_libraries(reach))
     value = _Contents(module, classes, patches, custom.registered(), RemovableHandle.next_id)
     return pickler.dump(value, reach.modules)
@@ -61,22 +69,15 @@ def _renew_aliases(reach: Reach) -> None:
 
     The ranks could otherwise not compare what the function's backward method computes.
     """
-    functions.install()
     for table in (x for x in reach.objects.values() if not contents.is_opaque(x)):
         values = contents.read(table)
         pairs = values.items() if isinstance(values, dict) else enumerate(values)
-        renewed = {key: x.__self__.apply for key, x in pairs if _is_old_alias(x)}
+        renewed = {key: x.__self__.apply for key, x in pairs if is_unpatched_apply(x)}
         if renewed and isinstance(values, dict):
             contents.apply(table, renewed)
         elif renewed:
             items = [renewed.get(i, x) for i, x in enumerate(values)]
             contents.apply(table, contents.Items(False, items))
-
-
-def _is_old_alias(x: Any) -> bool:
-    owner = x.__self__ if type(x) in (types.MethodType, types.BuiltinMethodType) else None
-    is_function = isinstance(owner, type) and issubclass(owner, torch.autograd.Function)
-    return is_function and bool(x == compat.raw_apply(x.__self__))
 
 
 def _patches_of_libraries(reach: Reach) -> Iterator[LibraryPatch]:

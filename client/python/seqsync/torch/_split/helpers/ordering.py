@@ -136,7 +136,7 @@ class _Script:
         """Gives the helpers a copy of `model`. Returns the object that then watches its module."""
         self.drop_copy(model)
         module = model.module
-        reach = Reach(module, follows_weak_references=True)
+        reach = Reach(module, is_for_helpers=True)
         try:
             dump = copies.dump(reach, module, classes)
         except Exception as error:  # A class may raise anything to refuse a pickle.
@@ -417,7 +417,7 @@ class _OrderingRouter(routes.Router):
         if copy is None or not copy.classes.issuperset(classes):
             if copy:
                 copy.check_replaceable()
-            reach = Reach(self._module, follows_weak_references=True)
+            reach = Reach(self._module, is_for_helpers=True)
             if cause := reach.obstacle or (reach.outlet and f"it may write to a {reach.outlet}"):
                 raise ObstacleError(Reason.UNSUPPORTED, cause)
             known = copy.classes if copy else set()

@@ -35,7 +35,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from seqsync._script_files import is_of_library
 from seqsync.torch._internals import compat
 from seqsync.torch._split.calls import pickling
-from seqsync.torch._split.state import script_code
+from seqsync.torch._split.state import outlets, script_code
 from seqsync.torch._split.state.reach import referent_of
 from seqsync.torch._transport.parts import is_wrapper
 
@@ -45,20 +45,6 @@ _INLINE_BYTES = (
     1 << 16
 )  # of a storage in host memory. A random generator reads its own as it loads.
 _RECURSION_LIMIT = 10_000  # Offloading links each layer to the next one.
-# The objects of these libraries load data, train or log. No call of a model needs them.
-_OF_PROCESS = (
-    *("torch.optim.", "torch.utils.data.", "torch.utils.tensorboard.", "accelerate.accelerator."),
-    *("transformers.trainer.", "lightning.pytorch.trainer.", "pytorch_lightning.trainer."),
-    *(
-        "datasets.",
-        "tokenizers.",
-        "tqdm.",
-        "wandb.",
-        "multiprocessing.",
-        "subprocess.",
-        "tempfile.",
-    ),
-)
 # Python would run these methods of the script as it loads a class or frees an object.
 _IMPLICIT_METHODS = "__del__", "__init_subclass__"
 _OF_METACLASS = "__new__", "__init__", "__prepare__"
@@ -302,8 +288,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         kind = type(x)
         missing = Missing, (kind.__name__,)
         of_script = [base for base in kind.__mro__ if not is_of_library(base.__module__)]
-        names = (f"{base.__module__}." for base in kind.__mro__ if base not in of_script)
-        if any(name.startswith(_OF_PROCESS) for name in names):
+        if outlets.is_of_process(kind):
             return missing
         if issubclass(kind, enum.Enum):
             return NotImplemented

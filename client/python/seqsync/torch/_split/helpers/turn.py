@@ -169,7 +169,7 @@ def prepare(
     runtime.serve_reads()
 
     # The ranks find out whether the copy still has the model's code and shapes.
-    reach = Reach(call.module, request.kept_on_rank(arguments), follows_weak_references=True)
+    reach = Reach(call.module, request.kept_on_rank(arguments), is_for_helpers=True)
     copies.settle(reach)
     weights = copies.weights_of(reach)
     name = model.name_of(call.module)

@@ -50,7 +50,7 @@ from seqsync.torch._split.sending import contents, objects
 from seqsync.torch._split.sending.contents import Names
 from seqsync.torch._split.sending.packing import SentLate
 from seqsync.torch._split.sending.values import CONTAINERS, is_data, is_flat, is_mutable, is_scalar
-from seqsync.torch._split.state import script_code
+from seqsync.torch._split.state import outlets, script_code
 from seqsync.torch._split.state.large import sizes
 from seqsync.torch._split.state.thread_uses import ThreadUses, id_of_table
 from seqsync.torch._transport.parts import is_wrapper
@@ -101,7 +101,7 @@ class Reach:
         module: nn.Module,
         others: Iterable[object] = (),
         as_large: Collection[str] = (),
-        follows_weak_references: bool = False,
+        is_for_helpers: bool = False,
     ) -> None:
         self.large: dict[str, Any] = {}  # the containers that are lent in chunks, by path
         self.places: dict[str, list[Place]] = {}  # at which each of those is, by its path
@@ -117,6 +117,8 @@ class Reach:
         self.data: dict[Place, Any] = {}  # the other values that can be sent, likewise
         self.unsent: dict[str, Tensor] = {}  # the tensors that are too large to send, by path
         self.outlet: str | None = None  # describes a file or a logger, whose writes would last
+        self.outlets: list[tuple[Any, Any, object]] = []  # for helpers; each in its table and key
+        self.aliases: list[str] = []  # the paths of values such as `Swish.apply`, if unpatched
         self.obstacle: str | None = None  # says what no turn can lend or undo
         self.read_by_threads: list[Place] = []  # which must not get another rank's value
         self.modules: list[nn.Module] = []
@@ -126,7 +128,7 @@ class Reach:
         self.machines: list[object] = []  # objects that move weights in the background
         # What no turn can lend: functions, the numbers that are bound to them, and objects' classes
         self.visited: list[tuple[str, object]] = []
-        self._follows_weak_references = follows_weak_references
+        self._is_for_helpers = is_for_helpers
         self._unentered_weights: dict[str, Tensor] = {}  # by the path of their attributes
         self._seen: set[int] = set()
         self._seen_modules: set[int] = set()  # the ids of their attributes
@@ -389,6 +391,8 @@ class Reach:
             else:
                 if sizes.can_be_copied(x):
                     self.shapes[f"{path}.{key}"] = _shape_of(x)
+                elif self._is_for_helpers and outlets.is_outlet(x):
+                    self.outlets.append((table, key, x))
                 self._pending.append((f"{path}.{key}", x, depth + 1))
 
     def _add_data(self, path: str, key: object, x: object) -> None:
@@ -408,7 +412,7 @@ class Reach:
 
     def _visit(self, path: str, x: Any, depth: int) -> None:
         kind: Any = type(x)
-        if kind in _WEAK_REFERENCES and self._follows_weak_references:
+        if kind in _WEAK_REFERENCES and self._is_for_helpers:
             self._pending.append((path, referent_of(x), depth))
             return
         if id(x) in self._seen:
@@ -432,6 +436,8 @@ class Reach:
         kind: Any = type(x)
         self._seen.add(id(x))
         self.visited.append((path, x if kind in _NAMED_FUNCTIONS else kind))
+        if is_unpatched_apply(x):
+            self.aliases.append(path)
         if depth <= _OUTLET_DEPTH_MAX:
             self.outlet = self.outlet or _describe_outlet(path, x)
         if issubclass(kind, _QUEUES):
@@ -518,8 +524,9 @@ class Reach:
                 self._names_of_script |= attributes
         if variables and vars(sys.modules.get(home, sys)) is function.__globals__:
             self._restricted(home, sys.modules[home]).update(variables)
-        self._push(path, enumerate(function.__defaults__ or ()), 0)
-        self._note_scalars(path, function.__defaults__ or ())
+        defaults = *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()
+        self._push(path, enumerate(defaults), 0)
+        self._note_scalars(path, defaults)
         for name, cell in cells:
             if id(cell) not in self._seen and name != "__class__":
                 self._seen.add(id(cell))
@@ -569,6 +576,13 @@ def referent_of(weak: Any) -> Any:
         return weak.__repr__.__self__ if type(weak) in weakref.ProxyTypes else weak()
     except ReferenceError:
         return None
+
+
+def is_unpatched_apply(x: Any) -> bool:
+    """Returns whether `x` is a method such as `Swish.apply` from before our patch of that."""
+    owner = x.__self__ if type(x) in (types.MethodType, types.BuiltinMethodType) else None
+    is_function = isinstance(owner, type) and issubclass(owner, torch.autograd.Function)
+    return is_function and bool(x == compat.raw_apply(x.__self__))
 
 
 def used_by_thread(path: str) -> str:

@@ -288,7 +288,7 @@ class Request:
         names = group.objects({f"{x.__module__}:{x.__qualname__}" for x in reach.classes})
         classes = list(map(_class_named, sorted(set.union(*names) - set.intersection(*names))))
         others = [*others, *classes]
-        search = functools.partial(Reach, follows_weak_references=bool(self.options.refreshed))
+        search = functools.partial(Reach, is_for_helpers=bool(self.options.refreshed))
         first = reach  # the later searches do not enter the containers that differ
         # The innermost come first, so that a dict of histories still sends only their tails.
         paths = snapshot.differing(group, reach.shapes)

@@ -20,19 +20,23 @@ import os
 import sys
 import tempfile
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from seqsync import _packages, _patches
 from seqsync._packages import is_of_seqsync, with_script_line
 from seqsync._patching import calling_first
+from seqsync._script_files import is_of_library
 from seqsync.torch._internals import private_names
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import running, source_line
 from seqsync.torch._split import phases
 from seqsync.torch._split.decision.reasons import Reason, Why
 from seqsync.torch._split.phases import Phase
+from seqsync.torch._split.sending import contents
+from seqsync.torch._split.state import outlets
+from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.waiting.obstacles import StoppedTurn
 
 _COMPILERS = "torch._dynamo", "torch._functorch", "torch._inductor", "torch.utils.cpp_ext", "triton"
@@ -111,6 +115,62 @@ def stopping_at_effects() -> Iterator[None]:
 
     with stopping_at_files(False, phases.PASSES), _patches.outside_effects.wrapped(stop_first):
         yield
+
+
+@contextlib.contextmanager
+def stopping_at_outlets(reach: Reach | None) -> Iterator[None]:
+    """Surrounds the model's own code in a pass with helpers. See state/outlets.py."""
+    if reach is None:
+        yield
+        return
+    stand_ins = [(table, key, _Outlet(x, str(key)), x) for table, key, x in reach.outlets]
+    _exchange((table, key, x, stand_in) for table, key, stand_in, x in stand_ins)
+    try:
+        with _patches.imports.wrapped(_import):
+            yield
+    finally:
+        _exchange(stand_ins)
+
+
+def _exchange(places: Iterable[tuple[Any, Any, object, object]]) -> None:
+    for table, key, old, new in places:
+        if contents.read(table).get(key) is old:
+            contents.apply(table, {key: new})
+
+
+def _import(original: Any, name: str, *args: Any, **kwargs: Any) -> object:
+    module = original(name, *args, **kwargs)
+    importer = sys._getframe(2).f_globals.get("__name__")
+    if phases.of_thread(*phases.PASSES) and not is_of_library(importer):
+        return _Outlet(module, name) if outlets.is_outlet(module) else module
+    return module
+
+
+class _Outlet:
+    """Stands for a module, a function or an object, and stops a pass that calls any part of it."""
+
+    def __init__(self, value: Any, name: str) -> None:
+        vars(self).update(_seqsync_value=value, _seqsync_name=name)
+
+    def __getattr__(self, name: str) -> object:
+        part = getattr(self._seqsync_value, name)
+        may_act = callable(part) or outlets.is_outlet(part)
+        is_in_pass = phases.of_thread(*phases.PASSES)
+        return _Outlet(part, f"{self._seqsync_name}.{name}") if may_act and is_in_pass else part
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._seqsync_value, name, value)
+
+    def __instancecheck__(self, instance: object) -> bool:
+        return isinstance(instance, cast("type", self._seqsync_value))
+
+    def __call__(self, /, *args: object, **kwargs: object) -> object:
+        if phases.of_thread(*phases.PASSES):
+            line = with_script_line(source_line())
+            stop(
+                f"{line} calls {self._seqsync_name}, and would do so in each process", phases.PASSES
+            )
+        return cast("Any", self._seqsync_value)(*args, **kwargs)
 
 
 def _may_change_something(function: Any, args: tuple[Any, ...]) -> bool:
