@@ -6,7 +6,7 @@ from unittest import mock
 import mock_gpu
 import pytest
 import torch
-from support.core.allocator import SETTING, allocate_too_much, failing, fragment
+from support.core.allocator import SETTING, allocate_too_much, expand_segments, failing, fragment
 from torch import nn
 from torch.cuda import OutOfMemoryError
 
@@ -34,9 +34,12 @@ def growing_shards():
     with torch.no_grad():
         assert not step(7000)
     with mock.patch.dict(os.environ, [SETTING.split("=")]):
-        assert not step(8000)
+        assert step(8000), "the allocator has read the variable long ago"
     torch.cuda.empty_cache()
     assert not step(9000), "a small cache is not worth the wait"
+    expand_segments()
+    assert step(10_000), "the cached segment is not expandable"
+    assert not step(11_000)
 
 
 def test_the_cache_is_emptied_for_the_largest_shard_so_far(gpus):
@@ -60,12 +63,37 @@ def test_all_ranks_hear_of_fragmentation_only_if_there_is_some(gpus):
     gpus(out_of_memory, env=WITHOUT_VALUES)
 
 
-def test_the_error_names_no_setting_that_is_on_or_does_not_apply(monkeypatch):
+def advice_on_fragmentation():
     on_cpu = "DefaultCPUAllocator: can't allocate memory"
     assert allocator.with_advice(on_cpu) == on_cpu
     shortage = allocator.Shortage(requested=20, capacity=80, free=10, allocated=55, cached=15)
     assert SETTING in allocator.advice(shortage)
     assert not allocator.advice(shortage._replace(requested=26))
     assert not allocator.advice(shortage._replace(allowed=70))
-    monkeypatch.setenv(*SETTING.split("="))
+    expand_segments()
+    torch.ones(1, device="cuda")
     assert not allocator.advice(shortage)
+
+
+def test_the_error_names_no_setting_that_is_on_or_does_not_apply(gpus):
+    gpus(advice_on_fragmentation)
+
+
+@pytest.mark.parametrize(
+    "processes, gibibytes",
+    [
+        ("", None),
+        ("Including non-PyTorch memory, this process has 78.00 GiB memory in use. ", 0),
+        ("Process 7 has 30.00 GiB memory in use. this process has 48.00 GiB memory in use. ", 30),
+        ("Process 7 has 78.00 GiB memory in use. ", 0),  # as in a container
+        ("Process 7 has 30.00 GiB memory in use. Process 8 has 48.00 GiB memory in use. ", 30),
+    ],
+)
+def test_other_processes_are_read_from_the_error(processes, gibibytes):
+    message = (
+        "Tried to allocate 9.00 GiB. GPU 0 has a total capacity of 80.00 GiB of which 2.00 GiB is "
+        f"free. {processes}Of the allocated memory 40.00 GiB is allocated by PyTorch, and "
+        "1.00 GiB is reserved by PyTorch but unallocated."
+    )
+    found = allocator.bytes_of_other_processes(message, allocator.Shortage.of(message))
+    assert found == (gibibytes and gibibytes << 30)

@@ -1,9 +1,11 @@
 """An error of the real allocator gets one note, with its place, its holders and a remedy."""
 
 import contextlib
+import ctypes
 import io
 import sys
 import traceback
+from unittest import mock
 
 import mock_gpu
 import pytest
@@ -109,6 +111,42 @@ def after_a_short_step(job):
         y.sum().backward()
 
 
+class Critic(Net):
+    pass
+
+
+def in_an_earlier_whole_call(job):
+    model = job.wrap()
+    critic = job.wrap(Critic)
+    x = 2 * job.batch().requires_grad_()
+    with threshold("1000"):
+        with job.nets[0].last.register_full_backward_hook(allocate_too_much):
+            with noting("backward pass", SHORT):
+                (model(x).sum() + critic(job.batch()).sum()).backward()
+        x.register_hook(allocate_too_much)
+        with noting("outside the split calls.\n", "Next: Compute the loss in chunks"):
+            model(2 * x).sum().backward()
+
+
+def beside_communicators(job):
+    """They have over a quarter of this GPU."""
+    model = job.wrap()
+    job.nets[0].last.register_forward_hook(lambda *_: mebibytes(6000))
+    with noting("1.4 GiB of seqsync's communicators", "Next: Checkpoint"):
+        try:
+            model(job.batch())
+        finally:
+            dist.barrier()
+
+
+def beside_another_process(job):
+    job.wrap()(job.batch()).sum().backward()
+    cuda = ctypes.CDLL("libcuda.so.1")
+    assert not cuda.cudaMalloc(ctypes.byref(ctypes.c_void_p()), ctypes.c_size_t(50 << 30))
+    with noting("GiB of other processes", "Next: Look for other processes"):
+        mebibytes(40_000)
+
+
 def outside(job):
     job.teacher = nn.Sequential(nn.Embedding(15 << 15, 1 << 15, device="meta"))
     job.teacher.to_empty(device="cuda")
@@ -119,8 +157,8 @@ def outside(job):
     optimizer = torch.optim.SGD([p], 0.1, momentum=0.9)
     optimizer.step()
     held = (
-        "60.0 GiB of weights of Sequential, 2.4 GiB of memory outside this process's allocator, "
-        "2.0 GiB of optimizer state, 1.0 GiB of gradients"
+        "60.0 GiB of weights of Sequential, 2.0 GiB of optimizer state, 1.4 GiB of seqsync's "
+        "communicators"
     )
     with noting("has not split this code", held, "Shard the weights"):
         mebibytes(18_000)
@@ -150,9 +188,28 @@ def run(folder, script, wrapper):
 
 
 SCRIPTS = forward, fragmented, backward, short_forward, short_backward, outside, never_found
-SCRIPTS += after_a_short_step, beside_gradients
+SCRIPTS += after_a_short_step, beside_gradients, in_an_earlier_whole_call, beside_another_process
 
 
 @pytest.mark.parametrize("script, wrapper", [*((x, "DDP") for x in SCRIPTS), (forward, "FSDP2")])
 def test_the_note(gpus, tmp_path, script, wrapper):
     gpus(run, tmp_path, script, wrapper, env=mock_gpu.settings(without_values=1))
+
+
+def test_communicators_are_not_taken_for_other_processes(gpus, tmp_path):
+    env = mock_gpu.settings(without_values=1, memory_mib=8000)
+    gpus(run, tmp_path, beside_communicators, "DDP", env=env)
+
+
+def without_a_current_device(folder):
+    join(folder)
+    set_variable(2)
+    job = Job("DDP", torch.device("cuda", torch.cuda.current_device()))
+    job.wrap()(job.batch()).sum().backward()
+    with mock.patch.object(torch.cuda, "current_device", return_value=7):
+        with noting("KiB of weights of Net", "1.4 GiB of seqsync's communicators"):
+            allocate_too_much()
+
+
+def test_the_note_reads_the_device_of_the_weights(gpus, tmp_path):
+    gpus(without_a_current_device, tmp_path, env=mock_gpu.settings(without_values=1))

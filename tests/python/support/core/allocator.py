@@ -1,6 +1,7 @@
 """Makes a rank run out of memory."""
 
 import contextlib
+import warnings
 
 import torch
 
@@ -15,6 +16,13 @@ def failing(module, fail, *ranks):
 
 
 SETTING = "PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True"
+
+
+def expand_segments():
+    """Does what a library may do without the variable."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", FutureWarning)  # Its successor is missing in PyTorch 2.4.
+        torch.cuda.memory._set_allocator_settings("expandable_segments:True")
 
 
 def mebibytes(count):

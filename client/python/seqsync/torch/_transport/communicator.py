@@ -38,6 +38,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.log import Log, LogEntry, Sum
+from seqsync.torch._transport.memory import nccl_bytes
 from seqsync.torch._transport.watch import GRACE_SECONDS, Watch
 
 _open: dict[tuple[Any, ...], Communicators | None] = {}
@@ -168,12 +169,14 @@ class Communicators:
         launch(self, Bytes(ranks, source, leaving, source.new_empty(sum(arriving)), arriving))()
 
     def _open(self, ranks: range, purpose: str) -> Communicator:
-        if self.device.type == "cuda":
-            with torch.cuda.device(self.device):
-                torch.cuda.empty_cache()  # NCCL allocates outside of PyTorch's cache
+        if self.device.type != "cuda":
+            return Communicator(self._backend(ranks, purpose), ranks, self.watch)
+        with torch.cuda.device(self.device):
+            torch.cuda.empty_cache()  # NCCL allocates outside of PyTorch's cache
+        before = _free_or_reserved(self.device)
         communicator = Communicator(self._backend(ranks, purpose), ranks, self.watch)
-        if self.device.type == "cuda":
-            self._warm_up(communicator, purpose)
+        self._warm_up(communicator, purpose)
+        nccl_bytes[self.device] += max(before - _free_or_reserved(self.device), 0)
         return communicator
 
     def _warm_up(self, communicator: Communicator, purpose: str) -> None:
@@ -205,6 +208,11 @@ class Communicators:
             timeout = _timeout(session)
             _backends[key] = _new_backend(store, rank, len(ranks), timeout, self.device, is_local)
         return _backends[key]
+
+
+def _free_or_reserved(device: torch.device) -> int:
+    free, _ = torch.cuda.mem_get_info(device)
+    return free + torch.cuda.memory_reserved(device)
 
 
 def connect(
@@ -346,6 +354,7 @@ def abort_all() -> None:
     for key in [key for key in list(_backends) if key[0] == "cuda"]:
         _inherited.append(backend := _backends.pop(key))
         compat.abort(backend)
+    nccl_bytes.clear()
 
 
 def _shut_down() -> None:

@@ -8,6 +8,7 @@ import io
 import itertools
 import math
 import zlib
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -15,6 +16,8 @@ import torch
 
 from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._transport.parts import as_bytes, dense_words, parts_of
+
+nccl_bytes: Counter[torch.device] = Counter()  # that our communicators have taken as they opened
 
 _WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 _PART = 1 << 22

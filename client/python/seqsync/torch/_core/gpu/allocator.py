@@ -7,7 +7,6 @@ belong to the model, so rounding the sizes of seqsync's own buffers would not he
 
 from __future__ import annotations
 
-import os
 import re
 from typing import NamedTuple
 
@@ -19,7 +18,7 @@ _CACHE_MIN = 1 << 30  # bytes; a smaller cache is not worth a wait for the GPU
 _FRAGMENTED_SHARE = 0.05  # of the reserved memory; any run leaves some of it unused
 _ADVICE = (
     "The GPU's memory is fragmented: its free blocks together would have sufficed. Set "
-    "PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True."
+    "PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True before the script starts."
 )
 _UNITS = {"bytes": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 _SIZE = rf"(\d+\.?\d*) ({'|'.join(_UNITS)})"
@@ -85,22 +84,34 @@ class LargestShard:
     def __init__(self) -> None:
         self._size = 0
 
-    def prepare_for(self, size: int) -> None:
+    def prepare_for(self, size: int, device: torch.device) -> None:
         """`size` counts tokens or bytes."""
         # Sampling may add a token in each call.
         if size <= self._size or not torch.is_grad_enabled() or compat.in_backward():
             return
         is_first = not self._size
         self._size = size
-        if not is_first and is_cache_worth_emptying():
+        if not is_first and is_cache_worth_emptying(device):
             torch.cuda.empty_cache()
 
 
-def is_cache_worth_emptying() -> bool:
-    if not torch.cuda.is_initialized() or _has_expandable_segments():
+def is_cache_worth_emptying(device: torch.device) -> bool:
+    if allocator_bytes(device, "reserved") - allocator_bytes(device, "allocated") < _CACHE_MIN:
         return False
-    is_large = torch.cuda.memory_reserved() - torch.cuda.memory_allocated() >= _CACHE_MIN
-    return is_large and not torch.cuda.is_current_stream_capturing()
+    with torch.cuda.device(device):
+        return not (torch.cuda.is_current_stream_capturing() or _has_expandable_segments())
+
+
+def bytes_of_other_processes(message: str, shortage: Shortage) -> int | None:
+    """Reads the processes that the allocator's `message` lists, or returns None if it has none.
+
+    In a container, it lists this process too under a foreign number.
+    """
+    own = re.findall(f"this process has {_SIZE}", message)
+    listed = own or re.findall(rf"Process \d+ has {_SIZE}", message)
+    sizes = (int(float(number) * _UNITS[unit]) for number, unit in listed)
+    own_bytes = min((x for x in sizes if x >= shortage.allocated + shortage.cached), default=None)
+    return None if own_bytes is None else shortage.capacity - shortage.free - own_bytes
 
 
 def shortened(message: str) -> str:
@@ -130,5 +141,7 @@ def remove_advice(error: BaseException) -> None:
 
 
 def _has_expandable_segments() -> bool:
-    variables = "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF"
-    return any("expandable_segments:True" in os.environ.get(name, "") for name in variables)
+    """Asks the allocator. A library may turn them on, or the variable may be set too late."""
+    if not torch.cuda.is_initialized() or torch.cuda.get_allocator_backend() != "native":
+        return False
+    return any(x["is_expandable"] for x in torch.cuda.memory_snapshot())

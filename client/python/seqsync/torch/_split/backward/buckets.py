@@ -87,7 +87,7 @@ class IdleBuckets:
         """
         unseen = set(self._held)  # The script has no view of these gradients.
         yield
-        if unseen and allocator.is_cache_worth_emptying():
+        if unseen and allocator.is_cache_worth_emptying(ddp.device):
             for p, slot in compat.bucket_slots(ddp):
                 if id(p) in unseen:
                     self._move_in(p, slot)

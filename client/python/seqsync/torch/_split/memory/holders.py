@@ -12,7 +12,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from seqsync.torch._internals import compat
+from seqsync.torch._core import streams
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._sharded.reporting.activations import storage_of
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.weights import local_tensor
@@ -42,6 +43,12 @@ def count(device: torch.device) -> Counter[str]:
                 seen.add(storage)
                 sizes[name] += x.untyped_storage().nbytes()
     return +sizes
+
+
+def device_of_weights() -> torch.device:
+    """Returns this rank's GPU, which a script need not make the current one, or else the CPU."""
+    devices = (x for x in map(tree.device_of, modules()) if x.type == "cuda")
+    return next(devices, None) or streams.device_of(torch.device("cpu"))
 
 
 def weights() -> list[Tensor]:

@@ -49,7 +49,8 @@ def is_outlet(x: Any) -> bool:
         return is_of_os or is_unknown_library(str(home or type(x.__self__).__module__))
     if kind is types.FunctionType or issubclass(kind, type):
         return is_unknown_library(str(x.__module__))
-    return _is_outlet_class(type(x.__self__) if kind is types.MethodType else kind)
+    owner: type = type(x.__self__) if kind is types.MethodType else kind
+    return _is_outlet_class(owner)
 
 
 @functools.lru_cache(maxsize=1024)

@@ -107,7 +107,8 @@ class CallInTurns:
         """Serves the turns that precede this rank's loss, and returns the result of its call."""
         # A planned step would come too late for an encoder that runs before the first attention.
         nbytes = max((nbytes for _, nbytes in self.passes.plan.sizes), default=0)
-        self.model.largest_turn.prepare_for(nbytes // self._request.runtime.group.size)
+        share = nbytes // self._request.runtime.group.size
+        self.model.largest_turn.prepare_for(share, self._request.stream_device)
         if self._request.has_gradients:
             self.model.weights.kept_gradients = None
         with other_draws.diverted():
