@@ -101,7 +101,6 @@ def _take_warnings_of_other_versions():
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", SeqsyncWarning)
-        private_names.ACTIVATIONS.check()
         private_names.RETAIN_GRAPH.check()
         for library in filter(versions.is_untested, versions.FRAMEWORKS.keys() & sys.modules):
             versions.check(library)

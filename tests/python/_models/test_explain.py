@@ -8,7 +8,6 @@ from unittest import mock
 import pytest
 import torch
 import torch.nn.functional as F
-from support.counted_activations import counts_activations
 from support.models.scripts import Applies
 from support.parity import assert_same_gradients, pair
 from support.tiny_models import text, tiny
@@ -18,7 +17,6 @@ from torch.utils.checkpoint import checkpoint
 
 from seqsync import SeqsyncWarning
 from seqsync.torch import explain, parallelize, unsplit, world_size
-from seqsync.torch._internals import compat
 from seqsync.torch._sharded.reporting.activations import Measurement
 
 
@@ -74,7 +72,6 @@ def well_split():
     check_share(layer, lambda model: model(torch.ones(1, 1024, 32)).sum())
 
 
-@counts_activations
 @pytest.mark.prerelease
 def test_the_share_of_activations_is_the_measured_one(ranks):
     ranks(well_split)
@@ -112,7 +109,6 @@ def masks_and_dropout():
 
 
 @pytest.mark.prerelease
-@counts_activations
 @pytest.mark.parametrize("workers", [2, 4])
 def test_the_share_is_close_with_masks_and_attention_dropout(ranks, workers):
     ranks(masks_and_dropout, workers=workers)
@@ -135,7 +131,6 @@ def library_attention():
         check_estimate(checkpointed, lambda model: model(**batch).loss)
 
 
-@counts_activations
 @pytest.mark.prerelease
 @pytest.mark.parametrize("workers", [2, 4])
 def test_the_share_is_close_for_the_attention_of_transformers(ranks, workers):
@@ -165,7 +160,6 @@ def badly_split():
     check_share(nn.Sequential(*blocks), block_by_block, "whole inputs", with_output=False)
 
 
-@counts_activations
 @pytest.mark.prerelease
 def test_a_step_that_saves_little_memory_warns_once(ranks):
     ranks(badly_split)
@@ -184,7 +178,6 @@ def tensors_after_a_gather():
     check_share(Shifted(8, 8), lambda model: model(torch.ones(1, 2100, 8)), "flatten at")
 
 
-@counts_activations
 def test_a_gather_is_the_cause_of_the_whole_tensors_that_follow(ranks):
     ranks(tensors_after_a_gather)
 
@@ -197,8 +190,7 @@ def undisturbed():
             each(x).sum().backward()
     assert_same_gradients(model, reference)
     assert explain(model).activation_share is None
-    reason = "save_on_cpu" if compat.SHOWS_SAVED_TENSORS else "does not show"
-    assert re.search(f"activations were not counted: .*{reason}", str(explain(model)))
+    assert re.search("activations were not counted: .*save_on_cpu", str(explain(model)))
     model = parallelize(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8)))
     loss = model(x).sum()
     nn.init.zeros_(model[1].weight)
@@ -243,7 +235,6 @@ def kept_attention():
 
 
 @pytest.mark.prerelease
-@counts_activations
 def test_the_share_includes_kept_attention(ranks):
     ranks(kept_attention)
 

@@ -47,7 +47,7 @@ NOT_OF_PYTORCH = {
     *(part for name in SOURCES for part in name.split(".")),
 }
 # Parts of names, which the code completes or compares with a beginning or an end.
-FRAGMENTS = "_global_ _hooks _raw_saved_ _nesting _dynamo_ _has_dynamo_ _hook".split()
+FRAGMENTS = "_global_ _hooks _raw_saved_ _saved_ _nesting _dynamo_ _has_dynamo_ _hook".split()
 
 
 def listed(*tables):
@@ -246,7 +246,6 @@ USES = {
     "STORAGE_USERS": lambda compat: compat.owns_storage(torch.ones(1)),
     "TRANSFORMS": in_vmap,
     # `train_without_optional_names` runs the callers of these.
-    "ACTIVATIONS": lambda _: private_names.ACTIVATIONS.check(),
     "CAPTURE": lambda _: private_names.CAPTURE.check(),
     "COMPILE": lambda _: private_names.COMPILE.check(),
 }
@@ -304,10 +303,9 @@ def train_without_optional_names():
         model, reference = pair(tiny())
         for _ in range(2):
             compare(model, reference, text(1, 40))
-            assert seqsync.torch.explain(model).activation_share is None
         assert not traced.is_enabled
     subjects = [re.search("that (.*) needs", str(x.message))[1] for x in caught]
-    needed = "ACTIVATIONS", "CAPTURE", "PROFILER"
+    needed = "CAPTURE", "PROFILER"
     assert sorted(subjects) == sorted(FEATURES[name].subject for name in needed)
 
 

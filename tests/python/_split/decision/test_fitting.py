@@ -31,7 +31,6 @@ from support.versions import needs
 import seqsync
 import seqsync.torch
 from seqsync import _run_job
-from seqsync.torch._internals import compat
 from seqsync.torch._split.decision import fitting
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model.watched import MARK
@@ -60,7 +59,6 @@ def _with_found_and_pinned_limit():
 
 
 @pytest.mark.oldest
-@pytest.mark.skipif(not compat.SHOWS_SAVED_TENSORS, reason="this PyTorch hides its saved tensors")
 def test_only_the_first_batches_and_one_that_does_not_fit_are_split(launch):
     lines, found, pinned = launch(_with_found_and_pinned_limit)[0]
     assert found == pinned == [[-60, -60, -50], [70], [-200, 50], [60]]  # split ones are negative
@@ -82,7 +80,6 @@ def _debug_lines():
     return re.findall(r"seqsync: rank \d: .*test_fitting.py:\d+: (.*)", output.getvalue())
 
 
-@pytest.mark.skipif(not compat.SHOWS_SAVED_TENSORS, reason="this PyTorch hides its saved tensors")
 def test_a_line_for_each_call_says_why_and_a_tiny_layer_takes_no_turn(launch):
     *lines, last = launch(_debug_lines)[1]
     assert len(lines) == 6
@@ -348,7 +345,6 @@ def _turns_of_a_validation_with_spans():
     return seqsync.torch.explain(model).batches.split - before
 
 
-@needs("torch", "2.9", "the count of activations")
 def test_an_input_that_turns_out_to_vary_alone_raises_no_bound(launch):
     assert launch(_turns_of_a_validation_with_spans) == [0, 0]
 

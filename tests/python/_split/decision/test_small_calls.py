@@ -6,14 +6,13 @@ import torch
 from support.gpus import join
 from support.split.auto import chosen_sizes
 from support.split.variable import set_variable
-from support.versions import needs
 from torch import nn
 
 import seqsync.torch
 from seqsync.compare.probe._fits import FitWatch
 from seqsync.torch._split.calls import fitting_facts
 
-pytestmark = [pytest.mark.slow, needs("torch", "2.9", "the count of activations")]
+pytestmark = pytest.mark.slow
 
 WIDTH = 1024
 GPU_MIB = 16000  # A sixteenth holds the activations of about 8,000 tokens.

@@ -6,7 +6,6 @@ import mock_gpu
 import pytest
 import torch
 import torch.nn.functional as F
-from support.counted_activations import counts_activations
 from support.gpus import WITHOUT_VALUES, fully_shard, join, warned
 from support.split.jobs import Net
 from support.split.short import threshold
@@ -17,7 +16,7 @@ from torch.utils.checkpoint import checkpoint
 
 import seqsync.torch
 
-pytestmark = [pytest.mark.slow, pytest.mark.thorough, counts_activations]
+pytestmark = [pytest.mark.slow, pytest.mark.thorough]
 
 TOKENS = 5120
 WIDTH = 256

@@ -7,7 +7,6 @@ import mock_gpu
 import pytest
 import torch
 import torch.nn.functional as F
-from support.counted_activations import counts_activations
 from support.gpus import join
 from support.split.variable import set_variable
 from torch import nn
@@ -16,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 
 import seqsync.torch
 
-pytestmark = [pytest.mark.slow, pytest.mark.prerelease, counts_activations]
+pytestmark = [pytest.mark.slow, pytest.mark.prerelease]
 
 TOKENS = 1 << 16
 WIDTH = 256

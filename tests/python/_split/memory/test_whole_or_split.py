@@ -3,7 +3,6 @@
 import pytest
 import torch
 import torch.nn.functional as F
-from support.counted_activations import counts_activations
 from support.gpus import WITHOUT_VALUES, join, warned
 from support.split.jobs import (
     PROBES,
@@ -178,7 +177,6 @@ def large_table(job):
     job.train(model, lambda x, _: error(model(x, table), x), steps=2)
 
 
-@counts_activations
 def test_any_large_argument_is_known_after_one_turn(launch):
     for _, ((split, _, texts),) in launch(compare, 2, [("DDP", large_table)]):
         assert split["passes"] == 3 + 1 and len(texts) == 1

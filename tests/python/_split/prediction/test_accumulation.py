@@ -10,7 +10,6 @@ from support.split.auto import routes_of_calls
 from support.split.jobs import PROBES, Job, Net, compare, error, expecting
 from support.split.short import LONG
 from support.split.variable import set_variable
-from support.versions import needs
 
 from seqsync.torch._split.decision import fitting
 from seqsync.torch._split.model.meetings import Meetings
@@ -18,7 +17,7 @@ from seqsync.torch._split.model.watched import MARK
 from seqsync.torch._split.prediction import room
 from seqsync.torch._split.reporting import training as training_module
 
-pytestmark = [pytest.mark.slow, needs("torch", "2.9", "the count of activations")]
+pytestmark = pytest.mark.slow
 
 # The lengths of each rank's micro-batches, in each step
 STEPS = [

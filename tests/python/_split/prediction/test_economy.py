@@ -2,13 +2,8 @@
 
 import pytest
 from support.split.economy import Case
-from support.versions import needs
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.thorough,
-    needs("torch", "2.9", "the count of activations"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.thorough]
 
 
 @pytest.mark.parametrize(

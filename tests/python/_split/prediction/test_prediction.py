@@ -13,13 +13,8 @@ from support.split.variable import set_variable
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from seqsync.torch._internals import compat
 from seqsync.torch._split.model.watched import MARK
 from seqsync.torch._split.prediction import head
-
-pytestmark = pytest.mark.skipif(
-    not compat.SHOWS_SAVED_TENSORS, reason="this PyTorch does not show its saved tensors"
-)
 
 LLAMA = "transformers.models.llama.modeling_llama"
 WIDTH = 2048
@@ -166,7 +161,8 @@ CASES = {
         "llama, no checkpoints",
         "llama, autocast",
         "llama, frozen",
-    ]
+    ],
+    oldest=["checkpoints", "llama"],
 )
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", CASES)

@@ -15,7 +15,7 @@ from support.split import loops, mistakes, states
 from support.split.jobs import Job, Net, cases, compare, error, expecting
 from support.split.tight import LLAMA, T4, TightJob
 from support.split.variable import set_variable
-from support.versions import needs, needs_fsdp
+from support.versions import needs_fsdp
 from torch import nn
 
 import seqsync.torch
@@ -25,7 +25,7 @@ from seqsync.torch._split.model.watched import MARK
 from seqsync.torch._split.prediction import room
 from seqsync.torch._split.reporting.training import training
 
-pytestmark = [pytest.mark.slow, needs("torch", "2.9", "the count of activations")]
+pytestmark = pytest.mark.slow
 
 thorough = pytest.mark.thorough
 

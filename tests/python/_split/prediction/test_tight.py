@@ -9,9 +9,8 @@ import itertools
 import pytest
 from support.seeds import seeds_from
 from support.split.tight import LLAMA, TightJob
-from support.versions import needs
 
-pytestmark = [pytest.mark.slow, needs("torch", "2.9", "the count of activations")]
+pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
 COMMUNICATOR = (1024 + 448) * MIB  # on the mock, with one peer

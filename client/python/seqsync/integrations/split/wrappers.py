@@ -44,6 +44,7 @@ class Wrappers:
     def _patch_torch(self, torch: Any) -> None:
         if self._session.may_split:
             _extensions.install(torch)
+            _patches.follow_saving_hooks()
         _patches.new_modules(self._session.note_module)
         _patches.compile_function.wrap(self.compile)
 

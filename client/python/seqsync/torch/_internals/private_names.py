@@ -131,6 +131,8 @@ ESSENTIAL = Feature(
             _will_engine_execute_node _autograd._get_sequence_nr _dynamo.eval_frame.set_eval_frame
             _disabled_torch_function_impl _functorch.is_legacy_batchedtensor
             _nn.linear _set_storage_access_error_msg|_set_throw_on_mutable_data_ptr""",
+        "torch._C._autograd": """
+            SavedTensor _pop_saved_tensors_default_hooks _push_saved_tensors_default_hooks""",
         "torch._dynamo.eval_frame": "cached_backends skip_code",
         "torch._dynamo.utils": "counters",
         "torch._ops": "HigherOrderOperator OpOverload OpOverloadPacket",
@@ -298,12 +300,6 @@ PROFILER = Feature(
     fallback="profiles have no ranges of seqsync",
 )
 
-ACTIVATIONS = Feature(
-    "the count of activations",
-    {"torch._C._autograd.SavedTensor": "data unpack_hook"},
-    fallback="the report has no figure for them",
-)
-
 RETAIN_GRAPH = Feature(
     "a split fused loss",
     {"torch._C._autograd": "_get_current_graph_task_keep_graph"},
@@ -392,6 +388,7 @@ COMPILE = Feature(
 # module or class that has them. Nothing raises if one is renamed, so only the tests notice that.
 MATCHED = {
     "torch._C._autograd": "_top_saved_tensors_default_hooks",
+    "torch._C._autograd.SavedTensor": "data unpack_hook",
     "torch._C._functions.TanhBackward0": "_saved_result",
     "torch._compile": "__dynamo_disable",
     "torch._dynamo.decorators": "_dynamo_dynamic_indices",

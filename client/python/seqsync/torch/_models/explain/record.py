@@ -212,8 +212,6 @@ class StepRecord:
         return Measurement(module) if self._activations else None
 
     def _why_unmeasurable(self, module: nn.Module) -> str | None:
-        if not compat.SHOWS_SAVED_TENSORS:
-            return f"PyTorch {torch.__version__} does not show the tensors that autograd saves"
         if not self._has_ended and self._split.total() + self._unsplit.total() > _MEASURED_CALLS:
             return f"the step had over {_MEASURED_CALLS} calls without a backward pass"
         if any(map(nn.parameter.is_lazy, tree.parameters(module))):

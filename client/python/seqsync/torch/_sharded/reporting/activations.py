@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node, saved_tensors_hooks
-from torch.multiprocessing.reductions import StorageWeakRef
 
 from seqsync._graphs import walk
 from seqsync.torch._core.attention import kept
@@ -32,6 +31,7 @@ from seqsync.torch._sharded.reporting.footprint import (
     Cause,
     Footprint,
     LossMemory,
+    StorageRef,
     Totals,
     WholeCall,
     WholeTensor,
@@ -85,10 +85,10 @@ class Measurement:
         self._start = compat.next_node_number()
         self._attention_before = kept.extra_bytes()
         self._spans: list[Span] = []
-        self._values: dict[StorageWeakRef, Value] = {}
-        self._kept: dict[StorageWeakRef, tuple[int, Span]] = {}
-        self._gathers: dict[StorageWeakRef | None, Cause] = {}  # that have made those whole
-        self._created: dict[StorageWeakRef, int] = {}  # by the call, with their bytes
+        self._values: dict[StorageRef, Value] = {}
+        self._kept: dict[StorageRef, tuple[int, Span]] = {}
+        self._gathers: dict[StorageRef | None, Cause] = {}  # that have made those whole
+        self._created: dict[StorageRef, int] = {}  # by the call, with their bytes
         self._unmasked: dict[int, tuple[int, int]] = {}  # pairs and repeated bytes, by their span
         self._layer = Totals()
         self._whole = WholeCall()
@@ -208,9 +208,9 @@ class Measurement:
     @contextlib.contextmanager
     def _noting_saved(
         self, hooks: tuple[Any, Any] | None
-    ) -> Iterator[dict[StorageWeakRef, tuple[int, int]]]:
+    ) -> Iterator[dict[StorageRef, tuple[int, int]]]:
         """Yields the tensors that a checkpoint's hook drops, with their bytes and their span."""
-        saved: dict[StorageWeakRef, tuple[int, int]] = {}
+        saved: dict[StorageRef, tuple[int, int]] = {}
         if hooks is None:
             yield saved
             return
@@ -231,7 +231,7 @@ class Measurement:
             yield saved
         self.end_span()
 
-    def _whole_bytes(self, storage: StorageWeakRef, place: tuple[int, int]) -> float:
+    def _whole_bytes(self, storage: StorageRef, place: tuple[int, int]) -> float:
         nbytes, span = place
         value = self._values.get(storage)
         return value.nbytes if value else nbytes * self._spans[span].scale
@@ -256,7 +256,7 @@ class Measurement:
         if storage := self._storage_of_activation(x):
             self._kept.setdefault(storage, (x.untyped_storage().nbytes(), span or Span(0)))
 
-    def _storage_of_activation(self, x: Tensor) -> StorageWeakRef | None:
+    def _storage_of_activation(self, x: Tensor) -> StorageRef | None:
         """Autocast and FSDP make copies of weights, which may be saved transposed."""
         storage = storage_of(x)
         is_copy = storage not in self._values and tuple(sorted(x.shape)) in self._weight_shapes
@@ -284,15 +284,15 @@ class Measurement:
         footprint.largest_whole = self._largest_whole
         self.note_peak(lambda: "the return from the model's forward method")
         _, footprint.place_of_peak = self._largest_rise
-        footprint.freed = sum(nbytes for x, (nbytes, _) in self._kept.items() if x.expired())
+        footprint.freed = sum(nbytes for x, (nbytes, _) in self._kept.items() if x() is None)
         footprint.counted = {*self._kept, *filter(None, self._weights)}
         footprint.losses = [x for shape, x in self._losses.items() if shape == self.deferred_head]
         for storage, nbytes in self._created.items():
-            if not storage.expired() and storage not in footprint.counted:
+            if storage() is not None and storage not in footprint.counted:
                 value = self._values[storage]
                 footprint.other.count(nbytes, value.count(value.nbytes), value.cause)
                 footprint.counted.add(storage)
-        freed = (self._values[x].counted for x in self._kept if x.expired() and x in self._values)
+        freed = (self._values[x].counted for x in self._kept if x() is None and x in self._values)
         footprint.whole = dataclasses.replace(self._whole, saved_attentions=len(attentions))
         for index, (pairs, repeated) in self._unmasked.items():
             if self._spans[index].end in attentions:
@@ -363,11 +363,11 @@ def _count_internal(nbytes: int, span: Span) -> float:
     return counted
 
 
-def storage_of(x: Tensor) -> StorageWeakRef | None:
+def storage_of(x: Tensor) -> StorageRef | None:
     if type(x) not in (Tensor, nn.Parameter) or x.layout != torch.strided or x.is_nested:
         return None
     try:
-        return StorageWeakRef(x.untyped_storage())
+        return weakref.ref(x.untyped_storage())
     except NotImplementedError:  # a tensor of torch.func
         return None
 

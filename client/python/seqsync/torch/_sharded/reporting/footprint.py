@@ -7,10 +7,14 @@ only the larger of them counts: first the logits of the loss, then one recompute
 from __future__ import annotations
 
 import dataclasses
+import weakref
 from collections import Counter
 from typing import NamedTuple
 
-from torch.multiprocessing.reductions import StorageWeakRef
+from torch import UntypedStorage
+
+# It lasts as long as the memory. In PyTorch 2.4, a `StorageWeakRef` would delay the finalizers.
+StorageRef = weakref.ref[UntypedStorage]
 
 _FLOAT32 = 4
 _HEAD_COPIES = 3  # in float32, that a trained head needs for its gradient
@@ -130,7 +134,7 @@ class Footprint:
     losses: list[LossMemory] = dataclasses.field(default_factory=list)
     kept_attention: float = 0  # in addition, for `keep_attention=True`
     whole: WholeCall = dataclasses.field(default_factory=WholeCall)  # `add` leaves it out
-    counted: set[StorageWeakRef] = dataclasses.field(default_factory=set)
+    counted: set[StorageRef] = dataclasses.field(default_factory=set)
     freed: int = 0  # of `saved.kept`, by offloading or with a checkpoint that has no graph
     is_partial: bool = False  # hooks hide some of the saved tensors
     step: int = 0

@@ -19,7 +19,6 @@ from seqsync._messages import format_size
 from seqsync.errors import UnsupportedError, warn
 from seqsync.torch._core.averaging.owners import full_shape
 from seqsync.torch._core.structure import tensors_of
-from seqsync.torch._internals import compat
 from seqsync.torch._models.call import outputs
 from seqsync.torch._sharded.call import agreed, source_line
 from seqsync.torch._sharded.logits.formula import Formula
@@ -271,7 +270,7 @@ def _warn_of_whole_logits(x: Sharded) -> None:
     It spares logits that are smaller than their head's weight, since those are never deferred.
     """
     footprint = getattr(x.call, "footprint", None)
-    if x.requires_grad and compat.SHOWS_SAVED_TENSORS and not (footprint and footprint.is_partial):
+    if x.requires_grad and not (footprint and footprint.is_partial):
         return  # The count of the activations finds them.
     weights = x.call.context.module.parameters()
     if any(full_shape(p).numel() > x.numel() for p in weights):
