@@ -15,7 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.gpus import join
-from support.models.autoencoders import VAES
+from support.models.autoencoders import VAES, OwnVae
 from support.split.jobs import Job, Net, error, run
 from support.split.short import threshold
 from support.split.variable import set_variable
@@ -34,9 +34,9 @@ def class_of(name):
     return getattr(diffusers, f"AutoencoderKL{name}")
 
 
-def frozen_vae(job, name="Wan", kind=None):
+def frozen_vae(job, name="Wan"):
     torch.manual_seed(0)
-    vae = (kind or class_of(name))(**VAES[name]).to(job.device).requires_grad_(False).eval()
+    vae = class_of(name)(**VAES[name]).to(job.device).requires_grad_(False).eval()
     torch.manual_seed(job.rank)
     return vae
 
@@ -130,6 +130,33 @@ def with_noise_and_timestep(job):
 
 def test_a_decoder_that_draws_noise(launch):
     assert launch(compare, with_noise_and_timestep) == [[], []]
+
+
+def own_classes(job):
+    class Subclass(OwnVae):
+        def encode(self, x):
+            return super().encode(x, 3) if torch.is_tensor(x) else super().encode(*x)
+
+    torch.manual_seed(0)
+    vae, derived = OwnVae().eval(), Subclass().eval().requires_grad_(False)
+    del derived.decoder
+    job.wrap()
+    torch.manual_seed(job.rank)
+    for expected in 4, 0:  # The first turns show that such clips fit.
+        with turns(expected), torch.no_grad():
+            job.log.append(vae.decode(vae.encode(clip(job), scale=2 + job.rank)))
+    with turns(1), torch.no_grad(), mock.patch.object(room, "free_bytes", lambda _: 64 << 20):
+        job.log.append(vae.encode(clip(job, frames=[5, 65][job.rank])))
+    with turns(2):
+        job.log.append(derived.encode(clip(job)))
+    with turns(0):  # Its clip is in a list.
+        job.log.append(derived.encode([clip(job, frames=65)]))
+    job.log += [torch.tensor(x.shapes).float() for x in (vae, derived)]
+
+
+@pytest.mark.oldest
+def test_a_class_of_the_script_takes_turns_for_clips_that_do_not_fit(launch):
+    assert launch(compare, own_classes, "auto") == [[], []]
 
 
 def fitting(job):
@@ -242,13 +269,9 @@ def test_a_pipeline_on_one_rank_and_a_worker_call_it_alone(launch):
 
 
 def exact_routes(job):
-    class Subclass(class_of("Wan")):
-        pass
-
     vae = frozen_vae(job)
     job.wrap()
     with turns(0):
-        encode(job, frozen_vae(job, kind=Subclass), clip(job))
         x = clip(job).requires_grad_()
         job.log.extend(torch.autograd.grad(encode(job, vae, x).sum(), x))
 
@@ -258,7 +281,7 @@ def exact_routes(job):
         job.log.extend(torch.autograd.grad(encode(job, vae, clip(job)).sum(), scale))
 
 
-def test_subclasses_and_calls_with_gradients_run_whole(launch):
+def test_calls_with_gradients_run_whole(launch):
     for (warning,) in launch(compare, exact_routes):
         assert "a tensor that needs a gradient" in warning
 

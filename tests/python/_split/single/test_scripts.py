@@ -30,6 +30,7 @@ LOOPS = {
     "swapped_adapters": (4, 1),
     "reordered_after_call": (4, 0),
     "local_class": (4, 0),
+    "own_vae": (2, 0),
     "global_hook": (4, 0),
     "replaced_weight": (4, 1),
     "settings_in_backward": (4, 0),

@@ -393,6 +393,22 @@ def local_class():
     return train(Denoiser(Local), lambda step: gain.insert(0, 1 + step / 8))
 
 
+def own_vae():
+    """Its class travels by value, with the check that seqsync has put before `encode`."""
+
+    class Vae(nn.Module):
+        def __init__(self):
+            super().__init__()
+            layers = (nn.Sequential(nn.Conv3d(3, 3, 3, padding=1), nn.Tanh()) for _ in range(2))
+            self.encoder = nn.Sequential(*layers)
+
+        def encode(self, x, scale):
+            return scale * self.encoder(x)
+
+    vae = Vae().to(DEVICE).eval().requires_grad_(False)
+    return {str(i): vae.encode(torch.randn(1, 3, 3 + i, 32, 64).to(DEVICE), i) for i in (1, 2)}
+
+
 def global_hook():
     def hook(module, _inputs, output):
         return 2 * output if isinstance(module, Block) else None

@@ -1,11 +1,13 @@
-"""Offers `encode` and `decode` of a video VAE of diffusers, which bypass its `forward`.
+"""Offers `encode` and `decode` of a video VAE, which bypass its `forward`.
 
 Such a method calls the encoder or the decoder for each few frames. A turn runs all of it as one
-split call, so the caches of frames stay sharded.
+split call, so the caches of frames stay sharded. The class may be the script's own, since a turn
+treats these methods like any `forward`.
 """
 
 from __future__ import annotations
 
+import inspect
 import weakref
 from typing import Any
 
@@ -35,26 +37,32 @@ from seqsync.torch._split.model.wrapped import VariableState
 from seqsync.torch._split.prediction.clips import Clip, MeasuredClips
 from seqsync.torch._split.sending.packing import pack
 
-PARTS = "encoder", "decoder"  # the modules that `encode` and `decode` run
+PARTS = {"encode": "encoder", "decode": "decoder"}  # the module that each method runs
 _MOST_COMPRESSION = 32  # of the height and the width, for a VAE that does not name its own
 
 _measured: weakref.WeakKeyDictionary[nn.Module, MeasuredClips] = weakref.WeakKeyDictionary()
 
 
 def is_video_vae(module: nn.Module) -> bool:
-    """Returns False for a subclass of the script, whose methods may do anything."""
-    if not type(module).__module__.startswith("diffusers.models.autoencoders."):
+    """Returns True with only one of the two parts too, since a script may delete the other."""
+    kind = type(module)
+    names = [name for name in PARTS if hasattr(kind, name)]
+    if not all(inspect.isfunction(inspect.getattr_static(kind, name)) for name in names):
         return False
-    if not all(hasattr(module, name) for name in ("encode", "decode", *PARTS)):
-        return False
-    return any(isinstance(x, nn.Conv3d) for x in module.modules())
+    parts = (part_of(module, name) for name in names)
+    layers = (x for part in parts if part is not None for x in part.modules())
+    return any(isinstance(x, nn.Conv3d) for x in layers) and not compat.is_fsdp(module)
+
+
+def part_of(vae: nn.Module, method: str) -> nn.Module | None:
+    return dict(vae.named_children()).get(PARTS[method])
 
 
 def may_take_turns(vae: nn.Module, args: Args, kwargs: Kwargs, run: VariableState) -> bool:
     """Returns whether a call has a clip on this rank's device, and seems to need no gradient."""
     inputs = _named(args, kwargs)
     x = _clip_in(inputs)
-    if x is None or x.is_meta or x.device != streams.device_of(x.device) or not is_video_vae(vae):
+    if x is None or x.is_meta or x.device != streams.device_of(x.device):
         return False
     # A hook is going to move such weights. Only helpers follow that.
     if not run.is_single and any(p.device != x.device for p in tree.parameters(vae)):
@@ -65,13 +73,15 @@ def may_take_turns(vae: nn.Module, args: Args, kwargs: Kwargs, run: VariableStat
 
 
 @compat.outside_graphs
-def offer(vae: nn.Module, part: nn.Module, method: Method, args: Args, kwargs: Kwargs) -> object:
-    """Runs a `method` of a watched VAE as a call without gradients."""
+def offer(vae: nn.Module, name: str, method: Method, args: Args, kwargs: Kwargs) -> object:
+    """Runs the `method` with this `name` of a watched VAE as a call without gradients."""
+    part = part_of(vae, name)
+    assert part is not None
     model: WatchedModel = vars(vae)[MARK]
     module = model.module if vars(model.module) is vars(vae) else vae  # see twins.py
     reference = weakref.ref(vae)  # which a kept turn must not keep alive
     clips = _measured.setdefault(part, MeasuredClips())
-    is_decoder = part is vae.decoder
+    is_decoder = name == "decode"
 
     def run(is_grad_enabled: bool, positional: int, **inputs: Any) -> object:
         args, kwargs = as_arguments(inputs, positional)
@@ -110,7 +120,7 @@ def offer(vae: nn.Module, part: nn.Module, method: Method, args: Args, kwargs: K
         nbytes = 0
     device = tree.device_of(vae, tensors_of(inputs).values())
     call = joining_facts.VaeCall(
-        part, nbytes, bool(clip.pixel_bytes), device, torch.is_grad_enabled()
+        name, part, nbytes, bool(clip.pixel_bytes), device, torch.is_grad_enabled()
     )
     with torch.no_grad(), patched(thread, "vae_call", call):
         return wrap.run(enter, module, run, **inputs)
@@ -140,11 +150,12 @@ def _clip_in(inputs: Inputs) -> Tensor | None:
 def _describe(vae: nn.Module, is_decoder: bool, inputs: Inputs) -> Clip:
     x = _clip_in(inputs)
     assert x is not None
-    samples, _, frames, height, width = x.shape
+    samples, channels, frames, height, width = x.shape
     # The public flags and numbers choose tiles, slices and the frames of a chunk.
     numbers = ((name, value) for name, value in vars(vae).items() if isinstance(value, int))
     settings = frozenset((name, value) for name, value in numbers if not name.startswith("_"))
-    kind = settings, x.dtype, torch.is_autocast_enabled(x.device.type)
-    ratio = getattr(vae, "spatial_compression_ratio", _MOST_COMPRESSION) if is_decoder else 1
+    kind = settings, channels, x.dtype, torch.is_autocast_enabled(x.device.type)
+    ratio = getattr(vae, "spatial_compression_ratio", None) if is_decoder else 1
+    ratio = ratio if isinstance(ratio, int) else _MOST_COMPRESSION
     pixel_bytes = samples * height * width * ratio**2 * x.itemsize if frames == 1 else 0
     return Clip(kind, (samples, frames, height * width), pixel_bytes)

@@ -140,7 +140,7 @@ def describe(
 
 def _method_of(call: ScriptCall) -> str:
     if vae_call := joining_facts.thread.vae_call:
-        return "decode" if vae_call.part is call.module.decoder else "encode"
+        return vae_call.method
     is_forward = getattr(call.method, "args", ())[:1] == (adapter.enter,)  # see `enter_forward`
     return "forward" if is_forward else compat.CALL_METHOD
 
