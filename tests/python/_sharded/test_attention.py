@@ -14,7 +14,7 @@ from torch.nn import functional as F
 from seqsync.torch import Mask
 from seqsync.torch._sharded import moves
 from seqsync.torch._sharded.attention import masks
-from seqsync.torch._sharded.rules import planned_attention
+from seqsync.torch._sharded.rules import planned_attention, sdpa
 
 DOCUMENTS = torch.tensor([0] * 20 + [1] + [2] * 27)
 
@@ -68,6 +68,50 @@ def all_masks():
 )
 def test_attention_with_every_mask(ranks, workers):
     ranks(all_masks, workers=workers)
+
+
+def large_masks():
+    """A rank's kernel gets only its rows of a mask that it converts, if that outweighs K and V."""
+    torch.manual_seed(0)
+    frames = torch.arange(8).repeat_interleave(16)
+    forcing = (frames[:, None] == frames) | (frames < frames[:, None] % 4)
+    bias = torch.randn(128, 128, requires_grad=True)
+    by_heads, by_queries = (1, 1, 128), (1, 2, 64)
+
+    def from_indexer(q):
+        chosen = (q[:, :1] @ q[:, :1].mT).topk(9).indices
+        return torch.zeros(1, 1, 128, 128, dtype=torch.bool).scatter(-1, chosen, True)
+
+    cases = [  # samples, the width of a head, the mask, autocast, and the kernel's queries
+        (1, 4, lambda _: forcing, False, by_queries),
+        (2, 4, lambda _: forcing, False, (2, 2, 64)),
+        (1, 32, lambda _: forcing, False, by_heads),
+        (1, 4, lambda _: bias, False, by_heads),
+        (1, 4, lambda _: bias, True, by_queries),
+        (1, 4, from_indexer, False, by_queries),
+        (1, 4, lambda q: bias * q[:, :1, :, :1], False, by_queries),
+    ]
+    model = host()
+    for samples, width, mask_of, autocast, expected_queries in cases:
+        leaves = [torch.randn(samples, 2, 128, width, requires_grad=True) for _ in range(3)]
+
+        def run(prepare, leaves=leaves, mask_of=mask_of, autocast=autocast):
+            q, k, v = map(prepare, leaves)
+            mask = mask_of(q)
+            with torch.autocast("cpu", enabled=autocast):
+                return F.scaled_dot_product_attention(q, k, v, mask)
+
+        with mock.patch.object(sdpa, "_run_local", wraps=sdpa._run_local) as kernel:
+            outputs = model(lambda: run(lambda x: split(x, (2,), 1))), run(torch.clone)  # noqa: B023
+        assert kernel.call_args.args[2].shape[:3] == expected_queries
+        wanted = leaves + [bias] * mask_of(leaves[0]).requires_grad
+        results = [(out, *torch.autograd.grad(out.square().sum(), wanted)) for out in outputs]
+        for actual, expected in zip(*results, strict=True):
+            assert_close(actual, expected, 2e-2 if autocast else 1e-5)
+
+
+def test_a_large_mask_is_split_by_queries(ranks):
+    ranks(large_masks)
 
 
 def short_context():

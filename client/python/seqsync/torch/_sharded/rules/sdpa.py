@@ -187,8 +187,13 @@ def _by_labels(
         k = k.repeat_interleave(q.shape[-3] // k.shape[-3], -3)
         v = v.repeat_interleave(q.shape[-3] // v.shape[-3], -3)
     heads = "heads" if q.shape[-3] == k.shape[-3] else None
-    query_labels: Labels = [*batch, heads, "queries", None]
-    key_labels: Labels = [*batch, heads, None, None]
+    leading: Labels = [*batch, heads]
+    if mask is not None and _outweighs_context(op.call, mask, k, v):
+        # Only an axis that the mask has makes a rank's copy of it smaller.
+        sizes = ((1,) * q.ndim + mask.shape)[-q.ndim : -2]
+        leading = [label if size > 1 else None for label, size in zip(leading, sizes, strict=True)]
+    query_labels: Labels = [*leading, "queries", None]
+    key_labels: Labels = [*leading, None, None]
     tensors = [q, k, v]
     labels = [query_labels, key_labels, key_labels]
     if mask is not None:
@@ -222,6 +227,20 @@ def _by_labels(
         else contextlib.nullcontext(),
     ):
         return run_with_choice(op.call, run, tensors, labels, [query_labels], choice)
+
+
+def _outweighs_context(call: SplitCall, mask: Tensor, k: Tensor, v: Tensor) -> bool:
+    """Returns whether a split by queries saves more of the mask than it needs for all of K and V.
+
+    The kernel converts a boolean mask, and autocast a float one, into a bias that each layer keeps.
+    Any other mask is kept as it is, so that all layers may share it. If the mask is split, `choose`
+    already weighs a gather of it against one of K and V.
+    """
+    is_converted = mask.dtype == torch.bool or operand_dtype(mask) != mask.dtype
+    ranks = call.group.size
+    if not is_converted or mask.ndim < 2 or mask.shape[-2] < ranks:
+        return False
+    return mask.numel() * (ranks - 1) > (k.numel() + v.numel()) * ranks
 
 
 def _count_weights(q: Tensor, k: Tensor) -> int:
