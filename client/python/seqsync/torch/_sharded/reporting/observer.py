@@ -19,6 +19,7 @@ from seqsync.torch._sharded.placement import REPLICATED
 from seqsync.torch._sharded.reporting import attention_memory
 from seqsync.torch._sharded.reporting.activations import WHOLE, Measurement, Value, measuring
 from seqsync.torch._sharded.reporting.footprint import OUTPUTS, Cause
+from seqsync.torch._sharded.rules import axes, recurrent
 from seqsync.torch._sharded.tensor import Sharded, entries, is_split, scale_of
 
 T = TypeVar("T")
@@ -27,6 +28,11 @@ _Further = Callable[[Measurement], Sequence[Value]]  # see `Span.further`
 RULE_REMEDY = "if it does not mix tokens, give it a rule with seqsync.torch.register_rule"
 _GATHER_REMEDY = f"it runs on whole tensors, so replace it, or {RULE_REMEDY}"
 _CHECKPOINT_REMEDY = "checkpoint the layers around it"
+# One process also keeps what these save beside their operands, such as a mask or the gates.
+_WITH_OWN_TENSORS = {
+    *f"dropout {recurrent.LAYERS} {recurrent.CELLS}".split(),
+    *(name for name, row in axes.TABLE.items() if not row.is_plain),
+}
 
 
 @contextlib.contextmanager
@@ -108,7 +114,7 @@ def _end_operator(
         measurement.record_logits(split.numel(), split.head.weights, is_cast)
     if split is None:
         measurement.end_span(1, cause)
-    elif name == "dropout":  # one process keeps a mask too, beside the operand
+    elif name in _WITH_OWN_TENSORS:
         measurement.end_span(scale_of(split), cause)
     else:
         measurement.end_span(scale_of(split), cause, values, further)

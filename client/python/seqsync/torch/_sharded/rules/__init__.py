@@ -6,6 +6,7 @@ arguments, so that PyTorch raises the error that it would raise in one process.
 """
 
 from seqsync.torch._sharded.rules import (  # noqa: F401
+    axes,
     concatenation,
     convolution,
     flex,
@@ -18,6 +19,7 @@ from seqsync.torch._sharded.rules import (  # noqa: F401
     norms,
     pointwise,
     random,
+    recurrent,
     reductions,
     resampling,
     rows,

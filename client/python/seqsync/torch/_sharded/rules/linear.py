@@ -242,16 +242,6 @@ def distances(op: Op) -> object:
     return run_on_shards(op, op.run_on, [a, b], [a_labels, b_labels], out)
 
 
-@rule("linalg_solve_triangular linalg_inv")
-def solve(op: Op) -> object:
-    """Splits only the batch, since these operators need whole matrices."""
-    tensors = op.tensors()
-    if any(x.ndim < 2 for x in tensors):
-        return NotImplemented
-    labels = [[*_batch_labels(x.ndim), None, None] for x in tensors]
-    return run_on_shards(op, op.run_on, tensors, labels, max(labels, key=len))
-
-
 @rule("einsum", "view")
 def einsum(op: Op) -> object:
     """Takes the labels from the equation, which must name the axes of its result."""

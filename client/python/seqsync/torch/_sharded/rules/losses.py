@@ -53,7 +53,7 @@ def with_its_weight(op: Op) -> object:
 
 @rule(
     """mse_loss l1_loss smooth_l1_loss huber_loss kl_div binary_cross_entropy
-    binary_cross_entropy_with_logits"""
+    binary_cross_entropy_with_logits soft_margin_loss hinge_embedding_loss poisson_nll_loss"""
 )
 def elementwise(op: Op) -> object:
     """Computes a loss that has one term for each element of its input."""

@@ -1,4 +1,4 @@
-"""Reductions, and other operators that mix some axes and keep the rest apart.
+"""Reductions.
 
 The cost depends on whether the operator mixes a split axis. For an `x` of [tokens, channels] that
 is split by tokens:
@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -35,66 +34,11 @@ from seqsync.torch._sharded.tensor import (
 _Reduction = Callable[[Tensor, list[int], bool], Tensor]  # takes a tensor, `dim` and `keepdim`
 
 
-class _DimArgument(NamedTuple):
-    """Where an operator takes its argument `dim`."""
-
-    position: int
-    default: int | None = None  # None stands for all axes
-
-
-_DIM_ARGUMENTS = {
-    **dict.fromkeys("softmax log_softmax softmin".split(), _DimArgument(1)),
-    **dict.fromkeys("special_softmax special_log_softmax".split(), _DimArgument(1)),
-    **dict.fromkeys("cumsum cumprod cummax cummin logcumsumexp".split(), _DimArgument(1)),
-    **dict.fromkeys("argmax argmin prod median count_nonzero".split(), _DimArgument(1)),
-    **dict.fromkeys("sort argsort glu".split(), _DimArgument(1, default=-1)),
-    **dict.fromkeys("topk kthvalue".split(), _DimArgument(2, default=-1)),
-    **dict.fromkeys("fft_fft fft_ifft fft_rfft fft_irfft".split(), _DimArgument(2, default=-1)),
-    "normalize": _DimArgument(2, default=1),
-}
-
-
-# Operators that need their mixed axes on one rank
-
-
-@rule(" ".join(_DIM_ARGUMENTS))
-def along_dim(op: Op) -> object:
-    """Runs an operator that mixes the axes in its argument `dim`."""
-    x = op.args[0]
-    argument = _DIM_ARGUMENTS[op.name]
-    dims = op.get(argument.position, "dim", argument.default)
-    if not is_split(x) or isinstance(dims, bool):
-        return NotImplemented
-    return along(op, axes_of(x, dims))
-
-
 @rule("one_hot")
 def one_hot(op: Op) -> object:
     if op.get(1, "num_classes", -1) <= 0:  # it would look at all values to count the classes
         return NotImplemented
     return along(op, [])
-
-
-@rule("tril triu tril_ triu_")
-def triangle(op: Op) -> object:
-    """Needs whole matrices, since the position of an element decides whether it is kept."""
-    x = op.args[0]
-    return along(op, range(x.ndim - 2, x.ndim))
-
-
-@rule("cosine_similarity")
-def cosine_similarity(op: Op) -> object:
-    tensors = op.tensors()
-    if len(tensors) != 2:
-        return NotImplemented
-    a, b = tensors
-    if a.ndim != b.ndim:
-        return NotImplemented
-    labels = label_axes(a, mixed=axes_of(a, op.get(2, "dim", 1)))
-    return run_on_shards(op, op.run_on, tensors, [labels, labels], labels)
-
-
-# Reductions that combine the results of the ranks
 
 
 def total(call: SplitCall, shard: Tensor, dims: list[int], keepdim: bool = False) -> Tensor:

@@ -1,4 +1,4 @@
-"""Pooling and resizing, which mix the last axes of their input.
+"""Resizing, which mixes the spatial axes of its input.
 
 The split moves to the samples or the channels. The exception is the upsampling of decoders, which
 repeats each row: the copies stay on the rank of their row.
@@ -9,53 +9,25 @@ from __future__ import annotations
 import math
 
 import torch
-from torch import Tensor
 
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Split
-from seqsync.torch._sharded.rules.labels import label_axes, run_on_shards
+from seqsync.torch._sharded.rules.axes import run_apart
+from seqsync.torch._sharded.rules.labels import label_axes
 from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import from_local, is_split, split_of, to_local
 
-# The number of last axes that each operator mixes.
-_MIXED_NDIM = {
-    **dict.fromkeys("avg_pool1d max_pool1d adaptive_avg_pool1d".split(), 1),
-    **dict.fromkeys("avg_pool2d max_pool2d adaptive_avg_pool2d".split(), 2),
-    **dict.fromkeys("avg_pool3d max_pool3d adaptive_avg_pool3d".split(), 3),
-    **dict.fromkeys("pixel_shuffle pixel_unshuffle".split(), 3),
-}
 _FIRST_SPATIAL = 2
 _LARGE = 1 << 14  # elements of a result for which it pays to split a whole input
 # PyTorch finds the nearest row in float32. That is exact up to this length, for a power of two.
 _EXACT_LENGTH = 1 << 23
 
 
-@rule(" ".join(_MIXED_NDIM))
-def resample(op: Op) -> object:
-    x = op.args[0]
-    if not is_split(x) or x.numel() == 0:
-        return NotImplemented
-    if op.kwargs.get("return_indices") or "with_indices" in op.func.__name__:
-        return NotImplemented
-    first_mixed = _FIRST_SPATIAL if op.name == "interpolate" else x.ndim - _MIXED_NDIM[op.name]
-    mixed = range(first_mixed, x.ndim)
-    labels = label_axes(x, mixed)
-
-    def run(shard: Tensor) -> object:
-        for axis, size in enumerate(shard.shape):
-            if size == 0 and axis not in mixed:
-                return _run_on_empty_shard(op, shard, axis)
-        return op.run(shard)
-
-    return run_on_shards(op, run, [x], [labels], labels)
-
-
-def _run_on_empty_shard(op: Op, shard: Tensor, empty_axis: int) -> object:
-    """These operators refuse an empty shard, so it gets a slice of zeros that the result drops."""
-    sizes = [max(size, 1) for size in shard.shape]
-    padded = torch.cat([shard, shard.new_zeros(sizes)], empty_axis)
-    return op.run(padded).narrow(empty_axis, 0, 0)
+def _by_samples_or_channels(op: Op) -> object:
+    tensors = op.tensors()  # the input, and perhaps a size
+    out = label_axes(tensors[0], range(_FIRST_SPATIAL, tensors[0].ndim))
+    return run_apart(op, tensors, [out, *([None] * x.ndim for x in tensors[1:])], out)
 
 
 @rule("interpolate")
@@ -64,11 +36,11 @@ def interpolate(op: Op) -> object:
     is_nearest = op.kwargs.get("mode") in ("nearest", "nearest-exact")
     expected = geometry.results(op.func, op.args, op.kwargs) if is_nearest else None
     if not expected:
-        return resample(op)
+        return _by_samples_or_channels(op)
     shape = expected[0].shape
     split = _spatial_split(op, shape)
     if split is None or not _repeats_rows(op, split.axes[0], shape):
-        return resample(op)
+        return _by_samples_or_channels(op)
 
     (axis,), source = split
     factor = shape[axis] // x.shape[axis]

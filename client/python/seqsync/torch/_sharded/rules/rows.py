@@ -23,7 +23,6 @@ from seqsync.torch._sharded.placement import Axes, Placement, basis_of_parts
 from seqsync.torch._sharded.rules.labels import (
     along,
     axes_of,
-    run_on_shards,
     start_split,
 )
 from seqsync.torch._sharded.semantics.subscripts import ALL, INDEX_DTYPES
@@ -308,19 +307,3 @@ def _masks_whole_rows(mask: Tensor, shape: torch.Size) -> bool:
     if width not in (1, shape[-1]):
         return False
     return width <= 1 or mask.stride(-1) == 0
-
-
-@rule("gather take_along_dim scatter scatter_ scatter_add scatter_add_")
-def gather(op: Op) -> object:
-    """Any axis but `dim` may be split, if all operands have the same size along it."""
-    tensors = op.tensors()
-    x = tensors[0]
-    dim = op.get(2 if op.name == "take_along_dim" else 1, "dim")
-    if any(y.ndim != x.ndim for y in tensors) or not isinstance(dim, int):
-        return NotImplemented
-    mixed = axes_of(x, dim)
-    labels = []
-    for axis in range(x.ndim):
-        can_split = axis not in mixed and all(y.shape[axis] == x.shape[axis] for y in tensors)
-        labels.append(axis if can_split else None)
-    return run_on_shards(op, op.run_on, tensors, [labels] * len(tensors), labels)
