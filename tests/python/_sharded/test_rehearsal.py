@@ -10,6 +10,7 @@ from torch import fx, nn
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from seqsync.torch._sharded.call import running
+from seqsync.torch._sharded.rules.axes import TABLE
 from seqsync.torch._sharded.rules.pointwise import is_pointwise
 
 
@@ -61,10 +62,15 @@ def rehearsed_samples(every):
     ruled = [op for op in op_db if operator_samples.has_rule(op) and "masked." not in op.name]
     chosen = set(map(id, ruled[::every]))
     counts = collections.Counter()
-    outcomes, wrong = operator_samples.run(
-        1, lambda op: id(op) in chosen, lambda operator: as_graph(operator, counts)
-    )
-    print(counts, outcomes, *wrong, sep="\n")
+    apart = collections.Counter()  # `run_apart` serves these, mostly outside a stretch
+
+    def through(operator):
+        name = getattr(operator, "name", "").replace("nn.functional.", "").replace(".", "_")
+        is_apart = name in TABLE and not TABLE[name].is_plain
+        return as_graph(operator, apart if is_apart else counts)
+
+    outcomes, wrong = operator_samples.run(1, lambda op: id(op) in chosen, through)
+    print(counts, apart, outcomes, *wrong, sep="\n")
     assert wrong == [] and outcomes["refused"] == 0
     assert counts["in a stretch"] > counts.total() / 3
 
