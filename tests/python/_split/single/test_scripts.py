@@ -43,10 +43,10 @@ WHOLE = {
     "alias_as_default": "call it by its class",
     "module_argument": "one of its arguments is a Identity",
     "network": "calls sendto",
-    "native_write": "calls sqlite3.connect",
-    "imported_ctypes": "calls ctypes.CDLL",
-    "alias_of_system": "calls system",
-    "open_database": "calls database.execute|Connection cannot be sent",  # by the first rank there
+    "native_write": "uses sqlite3.connect",
+    "imported_ctypes": "uses ctypes",
+    "alias_of_system": "uses system",
+    "open_database": "uses database.execute|Connection cannot be sent",  # by the first rank there
     "file_in_backward": "writes a file",
     "derivative": "torch.autograd.grad repeats the call",
     "compiled_model": "compile each of its layers",

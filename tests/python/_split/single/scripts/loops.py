@@ -419,7 +419,7 @@ def global_hook():
 
 class Debugged(Block):
     def forward(self, x):
-        if isinstance(x, sqlite3.Row) or x.ndim == sqlite3.PARSE_DECLTYPES:
+        if x.ndim == sqlite3.PARSE_DECLTYPES:
             sqlite3.connect("never.db")
         return super().forward(x)
 

@@ -4,7 +4,7 @@
     self.database.execute(query)    # an object of such a library, or the script's logger
     system(command)                 # after `from os import system`, which goes around a patch
 
-Nothing shows what native code does. So a turn with helpers stops before it calls any, except that
+Nothing shows what native code does. So a turn with helpers stops before it uses any, except that
 of PyTorch, of its extensions and of the libraries for arithmetic. turns/writes.py does that.
 """
 
@@ -37,6 +37,10 @@ def is_of_process(kind: type) -> bool:
     """Returns whether the objects of `kind` stay in the script's process."""
     homes = (f"{x.__module__}." for x in kind.__mro__ if is_of_library(x.__module__))
     return any(home.startswith(_OF_PROCESS) for home in homes)
+
+
+def is_code(x: object) -> bool:
+    return issubclass(type(x), types.ModuleType | types.FunctionType | types.BuiltinFunctionType)
 
 
 def is_outlet(x: Any) -> bool:

@@ -16,13 +16,14 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import operator
 import os
 import sys
 import tempfile
 import traceback
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from seqsync import _packages, _patches
 from seqsync._packages import is_of_seqsync, with_script_line
@@ -35,6 +36,7 @@ from seqsync.torch._split import phases
 from seqsync.torch._split.decision.reasons import Reason, Why
 from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.sending import contents
+from seqsync.torch._split.sending.values import is_scalar
 from seqsync.torch._split.state import outlets
 from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.waiting.obstacles import StoppedTurn
@@ -123,13 +125,15 @@ def stopping_at_outlets(reach: Reach | None) -> Iterator[None]:
     if reach is None:
         yield
         return
-    stand_ins = [(table, key, _Outlet(x, str(key)), x) for table, key, x in reach.outlets]
-    _exchange((table, key, x, stand_in) for table, key, stand_in, x in stand_ins)
+    # No stand-in can get `type(x) is C` right.
+    places = [x for x in reach.outlets if "type" not in reach.names or outlets.is_code(x[-1])]
+    stand_ins = {id(x): _Outlet(x, str(key)) for _, key, x in places}
+    _exchange((table, key, x, stand_ins[id(x)]) for table, key, x in places)
     try:
         with _patches.imports.wrapped(_import):
             yield
     finally:
-        _exchange(stand_ins)
+        _exchange((table, key, stand_ins[id(x)], x) for table, key, x in places)
 
 
 def _exchange(places: Iterable[tuple[Any, Any, object, object]]) -> None:
@@ -142,35 +146,56 @@ def _import(original: Any, name: str, *args: Any, **kwargs: Any) -> object:
     module = original(name, *args, **kwargs)
     importer = sys._getframe(2).f_globals.get("__name__")
     if phases.of_thread(*phases.PASSES) and not is_of_library(importer):
-        return _Outlet(module, name) if outlets.is_outlet(module) else module
+        if outlets.is_outlet(module):
+            _stop_at_use(name)
     return module
 
 
+def _stop_at_use(name: str) -> None:
+    if phases.of_thread(*phases.PASSES):
+        line = with_script_line(source_line())
+        stop(f"{line} uses {name}, which could act once in each process", phases.PASSES)
+
+
+def _passing_on(operation: Callable[..., Any]) -> Any:
+    def method(outlet: _Outlet, /, *args: Any, **kwargs: Any) -> Any:
+        value, name = object.__getattribute__(outlet, "_held")
+        _stop_at_use(name)
+        return operation(value, *args, **kwargs)
+
+    return method
+
+
 class _Outlet:
-    """Stands for a module, a function or an object, and stops a pass that calls any part of it."""
+    """Stands for a module, a function or an object. Any use stops a pass, but that of a constant.
 
-    def __init__(self, value: Any, name: str) -> None:
-        vars(self).update(_seqsync_value=value, _seqsync_name=name)
+    Other threads may meet it too, and get the value's own behavior.
+    """
 
-    def __getattr__(self, name: str) -> object:
-        part = getattr(self._seqsync_value, name)
-        may_act = callable(part) or outlets.is_outlet(part)
-        is_in_pass = phases.of_thread(*phases.PASSES)
-        return _Outlet(part, f"{self._seqsync_name}.{name}") if may_act and is_in_pass else part
+    def __init__(self, value: object, name: str) -> None:
+        object.__setattr__(self, "_held", (value, name))
 
-    def __setattr__(self, name: str, value: object) -> None:
-        setattr(self._seqsync_value, name, value)
+    def __getattribute__(self, attribute: str) -> object:
+        value, name = object.__getattribute__(self, "_held")
+        part = getattr(value, attribute)
+        if not is_scalar(part):
+            _stop_at_use(f"{name}.{attribute}")
+        return part
 
-    def __instancecheck__(self, instance: object) -> bool:
-        return isinstance(instance, cast("type", self._seqsync_value))
+    def __bool__(self) -> bool:
+        return bool(object.__getattribute__(self, "_held")[0])
 
-    def __call__(self, /, *args: object, **kwargs: object) -> object:
-        if phases.of_thread(*phases.PASSES):
-            line = with_script_line(source_line())
-            stop(
-                f"{line} calls {self._seqsync_name}, and would do so in each process", phases.PASSES
-            )
-        return cast("Any", self._seqsync_value)(*args, **kwargs)
+    __call__ = _passing_on(lambda x, /, *args, **kwargs: x(*args, **kwargs))
+    __setattr__ = _passing_on(setattr)
+    __instancecheck__ = _passing_on(lambda kind, x: isinstance(x, kind))
+    __eq__ = _passing_on(operator.eq)
+    __hash__ = _passing_on(hash)
+    __len__ = _passing_on(len)
+    __iter__ = _passing_on(iter)
+    __getitem__ = _passing_on(operator.getitem)
+    __setitem__ = _passing_on(operator.setitem)
+    __enter__ = _passing_on(lambda x: x.__enter__())
+    __exit__ = _passing_on(lambda x, *error: x.__exit__(*error))
 
 
 def _may_change_something(function: Any, args: tuple[Any, ...]) -> bool:
