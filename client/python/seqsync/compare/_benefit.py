@@ -21,9 +21,9 @@ def saves_memory(plain: CommandRun, split: CommandRun) -> bool | None:
 
 
 def sentence(plain: CommandRun, split: CommandRun) -> str:
-    before = _fullest(plain)
-    after = _fullest(split)
-    fullest = max(measures.processes(split), key=lambda record: record.peak_bytes)
+    before = measures.fullest(plain.ranks.values())
+    after = measures.fullest(split.ranks.values())
+    fullest = measures.fullest(measures.processes(split))
     ratio = fullest.peak_bytes / before.peak_bytes
     if saves_memory(plain, split):
         text = f"The peak of memory falls to {ratio:.2f} of the plain run's"
@@ -44,10 +44,6 @@ def sentence(plain: CommandRun, split: CommandRun) -> str:
         f"But {subject} {'hardly helps' if ratio < 1 else 'does not help'} here: the peak of "
         f"memory is {ratio:.2f} times the plain run's. {cause}"
     )
-
-
-def _fullest(run: CommandRun) -> RankRecord:
-    return max(run.ranks.values(), key=lambda record: record.peak_bytes)
 
 
 def _keeps_gradients(split: RankRecord) -> bool:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
+from typing import TypeVar
 
 from seqsync._messages import format_size
 from seqsync.compare.records import (
@@ -21,6 +22,7 @@ from seqsync.compare.runs import CommandRun
 PRECISIONS = "bfloat16", "float16", "tf32", "float32"  # from the lowest
 _BUFFER_NORM_MIN = 0.01  # the mean of normalized features consists only of rounding errors
 size_text = format_size
+_Process = TypeVar("_Process", bound=RankRecord | HelperRecord)
 
 
 @dataclass
@@ -157,6 +159,11 @@ def processes(run: CommandRun) -> list[RankRecord | HelperRecord]:
     return [*run.ranks.values(), *run.helpers]
 
 
+def fullest(records: Iterable[_Process]) -> _Process:
+    """Beside a process with a GPU, the host memory of one without does not count."""
+    return max(records, key=lambda record: (bool(record.gpu), record.peak_bytes))
+
+
 def peak_bytes(run: CommandRun) -> int | None:
     """Returns that of the fullest rank or helper."""
     return _peak(run, processes(run))
@@ -170,9 +177,12 @@ def helper_peak_bytes(run: CommandRun) -> int | None:
     return _peak(run, run.helpers)
 
 
-def _peak(run: CommandRun, records: Iterable[RankRecord | HelperRecord]) -> int | None:
+def _peak(run: CommandRun, records: Collection[RankRecord | HelperRecord]) -> int | None:
     """A run that has ended early has not reached its peak."""
-    return max((x.peak_bytes for x in records), default=None) if run.is_complete else None
+    if not (run.is_complete and records):
+        return None
+    found = fullest(records)
+    return found.peak_bytes if found.gpu or not fullest(processes(run)).gpu else None
 
 
 def outside_bytes(run: CommandRun) -> int | None:

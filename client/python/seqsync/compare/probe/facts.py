@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from seqsync.compare.probe import _memory
-from seqsync.compare.records import PeakPhase, RankRecord, SplitModel
+from seqsync.compare.records import RankRecord, SplitModel
 
 _LIBRARIES = (
     "seqsync torch transformers diffusers accelerate deepspeed peft trl lightning "
@@ -30,12 +30,7 @@ def new_record() -> RankRecord:
         pid=os.getpid(),
         variable=os.environ.get("SEQSYNC_SPLIT", ""),
         versions=_versions(),
-        gpu=torch.cuda.get_device_name() if _uses_gpu() else None,
     )
-
-
-def _uses_gpu() -> bool:
-    return torch.cuda.is_initialized() and torch.cuda.max_memory_allocated() > 0
 
 
 def _versions() -> dict[str, str]:
@@ -43,7 +38,7 @@ def _versions() -> dict[str, str]:
     for name in _LIBRARIES:
         if version := getattr(sys.modules.get(name), "__version__", None):
             versions[name] = str(version)
-    if _uses_gpu():
+    if _memory.used_gpus():
         versions["cuda"] = str(torch.version.cuda or torch.version.hip)
         if dist.is_available() and dist.is_nccl_available():
             versions["nccl"] = ".".join(map(str, torch.cuda.nccl.version()))
@@ -51,14 +46,8 @@ def _versions() -> dict[str, str]:
 
 
 def wait_for_gpu() -> None:
-    if torch.cuda.is_initialized():
-        torch.cuda.synchronize()
-
-
-def update_peak(record: RankRecord) -> None:
-    """Notes the memory after a step."""
-    _memory.end_of(PeakPhase.UPDATE)
-    _memory.write_to(record)
+    for gpu in _memory.used_gpus():
+        torch.cuda.synchronize(gpu)
 
 
 def lowest_precision(autocast_types: Collection[torch.dtype]) -> str:
@@ -80,7 +69,7 @@ def precision_of(other_types: Collection[torch.dtype], weights: Collection[Tenso
     if torch.float16 in types:
         return "float16"
     has_convolutions = any(x.ndim > 2 for x in weights)
-    return "tf32" if _uses_gpu() and _allows_tf32(has_convolutions) else "float32"
+    return "tf32" if _memory.used_gpus() and _allows_tf32(has_convolutions) else "float32"
 
 
 def _allows_tf32(has_convolutions: bool) -> bool:

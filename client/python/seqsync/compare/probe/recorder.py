@@ -305,7 +305,8 @@ class StepRecorder:
             step.gradient = _plus(step.gradient, gradient.projections.sum(0))
             step.change = _plus(step.change, change)
             step.seconds += now - self._last_update_end
-            facts.update_peak(record)
+            _memory.end_of(PeakPhase.UPDATE)
+            _memory.write_to(record, before.trained)
             facts.update_split(record, self._calls.batches())
             self._fits.write_to(record)
             self._calls.write_to(record)
