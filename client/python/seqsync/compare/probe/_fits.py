@@ -2,8 +2,9 @@
 
 Under a number, it does so for calls that would run whole only since they need little of the GPU.
 
-SEQSYNC_SPLIT_ABOVE=0 would replace the user's own limit. It would also split prompts, which `auto`
-never does, and their encoder's precision would then widen the limits of the verdict.
+The real run may have longer samples, so no call is left out for being short, unless it looks like
+a prompt's. SEQSYNC_SPLIT_ABOVE=0 would replace the user's own limit. It would also split prompts,
+which `auto` never does, and their encoder's precision would then widen the limits of the verdict.
 """
 
 from __future__ import annotations
@@ -23,16 +24,26 @@ class FitWatch:
         self._has_whole_inference = False
 
     def install(self, facts: Any) -> None:
-        original = facts.assess
+        from seqsync.torch._split.calls import joining_facts as joining
 
-        def assess(model: Any, *args: Any, **kwargs: Any) -> Any:
-            found = original(model, *args, **kwargs)
+        original = facts.assess
+        is_long = joining.is_longer_than_prompt  # type: ignore[attr-defined]
+
+        def may_be_long(inputs: Any) -> bool:
+            """A prompt consists of token IDs."""
+            tensors = joining.tensors_of(inputs).values()  # type: ignore[attr-defined]
+            return is_long(inputs) or any(x.is_floating_point() for x in tensors)
+
+        def assess(model: Any, module: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+            found = original(model, module, inputs, *args, **kwargs)
             has_gradients = torch.is_grad_enabled()
             fits = self._fits.setdefault(model, {})
             fits.pop(model.planned_calls, None)  # That call has not come to a plan.
             if has_gradients:
                 fits[model.planned_calls] = found.fit.is_whole
-            elif found.tokens <= facts.PROMPT_TOKENS:
+            elif found.tokens <= facts.PROMPT_TOKENS and not (
+                may_be_long(inputs) or joining._gets_training_batches(module, False)
+            ):
                 return found
             # A call that may get no turn for balance would need more memory in one.
             if model.run.is_auto and found.fit.is_whole and found.fit.may_balance:
@@ -42,6 +53,8 @@ class FitWatch:
 
         facts.assess = assess
         facts.for_small_call = lambda _: 0
+        facts.is_tiny = lambda *_: False
+        joining.is_longer_than_prompt = may_be_long  # type: ignore[attr-defined]
 
     def write_to(self, record: RankRecord) -> None:
         record.has_whole_inference = self._has_whole_inference
