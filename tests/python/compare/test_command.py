@@ -148,17 +148,24 @@ def test_samples_from_a_split_encoder_are_judged_by_the_numbers(start, finish):
     assert "The samples are not bitwise equal" in output and "second plain run" not in output
 
 
-@pytest.mark.cases(prerelease=["right"])
+@pytest.mark.cases(prerelease=["right", "hidden-fault", "half", "hidden-in-half", "strict"])
 @pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    "options, status, text",
-    [([], 2, "But the model amplifies rounding"), (["scale"], 1, "step 1 is 2 times")],
-    ids=["right", "fault"],
+    "options, status, pattern",
+    [
+        ("", 0, "from runs in float64. In float32, .* the model amplifies rounding"),
+        ("scale", 1, "perturbed run: 5 of 5 .* step 1 is 2 times"),
+        ("late", 1, "step 4 is 1.01 times .* from runs in float64"),
+        ("half", 0, "from runs in float(32|64). In float16, "),
+        ("half late", 1, "step 4 is 1.01 times .* from runs in float(32|64). In float16, "),
+        ("strict", 2, "amplifies rounding.* the plain run in float64 has failed"),
+    ],
+    ids=["right", "fault", "hidden-fault", "half", "hidden-in-half", "strict"],
 )
-def test_amplified_rounding_is_told_from_a_fault(start, finish, place, options, status, text):
-    assert text in finish(start(*TORCHRUN, X_VECTOR, *options, options=["--steps=5"]), status)
-    assert report_in(place)["judged_runs"][-1]["name"] == "perturbed run"
+def test_amplified_rounding_is_told_from_a_fault(start, finish, options, status, pattern):
+    process = start(*TORCHRUN, X_VECTOR, *options.split(), options=["--steps=5"])
+    assert re.search(pattern, finish(process, status))
 
 
 @pytest.mark.cases(prerelease=["zero", "lora", "bf16"])

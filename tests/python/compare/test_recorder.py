@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from support.split.jobs import WIDTH, Job, Net
+from support.split.variable import set_variable
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.utils.data import DataLoader
@@ -39,11 +41,11 @@ def record(launch, tmp_path):
     return run
 
 
-def train(model, before_step=lambda: None, loader_class=DataLoader):
+def train(model, before_step=lambda: None, loader_class=DataLoader, device="cpu"):
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     results = []
     for x in loader_class(torch.randn(STEPS, 4)):
-        model(x).sum().backward()
+        model(x.to(device)).sum().backward()
         results.append(before_step())
         optimizer.step()
     return results
@@ -96,6 +98,52 @@ def test_a_system_without_vmhwm_has_a_peak(record, monkeypatch):
 
     rank, _ = record(script)
     assert rank.peak_bytes > rank.start_bytes + temporary_bytes / 2 > temporary_bytes
+
+
+def _without_set_device(folder, weights_device):
+    del os.environ["LOCAL_RANK"]  # or the mock would object to the other GPU
+    StepRecorder(ProbeRequest(str(folder), STEPS + 1, os.getpid())).install()
+    if weights_device != "cpu":
+        torch.empty(200 << 20, dtype=torch.uint8, device="cuda:2")  # as a loaded checkpoint may be
+    torch.empty(100 << 20, dtype=torch.uint8, device="cuda:1")
+    train(nn.LayerNorm(4).to(weights_device), device=weights_device)
+    return read_all(folder)[0]
+
+
+@pytest.mark.parametrize("weights_device", ["cuda:1", "cpu"])
+def test_the_peak_is_that_of_the_weights_gpu(gpus, tmp_path, weights_device):
+    (rank,) = gpus(_without_set_device, tmp_path, weights_device, workers=1)
+    assert rank.gpu and rank.peak_bytes >> 20 == 100
+
+
+def test_short_calls_get_a_turn_unless_they_look_like_prompts(launch, tmp_path):
+    class Decoder(Net):
+        pass
+
+    class Teacher(Net):
+        pass
+
+    class TextEncoder(Net):
+        def forward(self, ids):
+            return super().forward(ids[..., None].expand(-1, -1, WIDTH).float())
+
+    def script():
+        StepRecorder(ProbeRequest(str(tmp_path), STEPS + 1, os.getpid())).install()
+        set_variable("auto")
+        job = Job("DDP")
+        model = job.wrap()
+        kinds = Decoder, Teacher, TextEncoder
+        torch.manual_seed(0)
+        decoder, teacher, encoder = (kind(3).requires_grad_(False).eval() for kind in kinds)
+        for _ in range(2):
+            with torch.no_grad():
+                x = teacher(job.batch(100)) + encoder(torch.arange(100)[None])
+            job.backward(decoder(model(x)).square().mean(), model)
+            job.step(model)
+
+    launch(script)
+    models = {x.name: (x.split_batches, x.whole_batches) for x in read_all(tmp_path)[0].models}
+    assert models == {"Net": (4, 0), "Decoder": (4, 0), "Teacher": (4, 0)}
 
 
 def test_the_perturbed_run_has_repeatable_errors_of_the_size_of_rounding(launch):

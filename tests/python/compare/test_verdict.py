@@ -386,6 +386,14 @@ def test_the_peak_of_a_helper_counts(helper_mib, text):
     assert report.as_json(judge(*runs), runs, "single")["saves_memory"] == (helper_mib < 1024)
 
 
+def test_host_memory_is_never_the_peak_of_a_gpu():
+    plain = run()
+    plain.ranks[1] = copy.deepcopy(plain.ranks[0])
+    vars(plain.ranks[1]).update(gpu="H100", peak_bytes=5 << 20)
+    plain.helpers = [HelperRecord(None, 1 << 30, None, 0)]
+    assert (measures.peak_bytes(plain), measures.helper_peak_bytes(plain)) == (5 << 20, None)
+
+
 def test_one_process_without_memory_is_told_to_use_single():
     plain, split = (run(ending(Ending.OUT_OF_MEMORY)) for _ in range(2))
     split.output = f"seqsync: SEQSYNC_SPLIT=auto {session._ONE_RANK}"

@@ -1,8 +1,9 @@
 """Trains a speaker classifier like SpeechBrain's x-vector, which amplifies rounding.
 
-    torchrun --nproc-per-node 2 x_vector.py [scale]
+    torchrun --nproc-per-node 2 x_vector.py [OPTION ...]
 
-The option doubles the loss of the split run.
+`half` hard-codes float16, and `strict` refuses float64. The other options plant a fault in the split
+run: `scale` doubles the loss, and `late` raises it by 1 % once rounding has been amplified.
 """
 
 import os
@@ -33,16 +34,23 @@ class XVector(nn.Module):
         )
 
     def forward(self, x):
-        x = self.blocks(x.mT)
+        x = self.blocks(x.mT).float()
+        assert x.dtype == torch.float32 or "strict" not in sys.argv
         return self.classifier(torch.cat([x.mean(2), x.std(2)], 1))
 
 
 dist.init_process_group("gloo")
 model = nn.parallel.DistributedDataParallel(XVector())
 optimizer = torch.optim.Adam(model.parameters())
-scale = 2 if "scale" in sys.argv and os.environ.get("SEQSYNC_SPLIT") else 1
-for _ in range(10):
-    loss = F.cross_entropy(model(torch.randn(8, 300, WIDTH)), torch.randint(SPEAKERS, (8,)))
-    (scale * loss).backward()
-    optimizer.step()
+is_half = "half" in sys.argv
+scaler = torch.amp.GradScaler("cpu", init_scale=256, enabled=is_half)
+faults = sys.argv if os.environ.get("SEQSYNC_SPLIT") else []
+for step in range(10):
+    x = torch.randn(8, 40 if is_half else 300, WIDTH, dtype=torch.float16 if is_half else None)
+    with torch.autocast("cpu", torch.float16, enabled=is_half):
+        loss = F.cross_entropy(model(x), torch.randint(SPEAKERS, (8,)))
+    scale = 2 if "scale" in faults else 1.01 if "late" in faults and step >= 3 else 1
+    scaler.scale(scale * loss).backward()
+    scaler.step(optimizer)
+    scaler.update()
     optimizer.zero_grad()

@@ -53,7 +53,7 @@ class Multiple(NamedTuple):
 
 class TensorComparison:
     def __init__(self, plain: CommandRun, other: CommandRun) -> None:
-        is_float32 = measures.rounding_precision(plain, other) == "float32"
+        is_float32 = measures.has_32_bits(measures.rounding_precision(plain, other))
         self._typical_share = _TYPICAL_SHARE_IN_FLOAT32 if is_float32 else _TYPICAL_SHARE
         steps = min(plain.steps, other.steps)
         self._steps = [_sums_of_step(plain, other, index) for index in range(steps)]

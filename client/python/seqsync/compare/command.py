@@ -21,6 +21,7 @@ from seqsync.compare import _processes, measures, report, verdict
 from seqsync.compare._codec import CodecEffect
 from seqsync.compare._guard import limits
 from seqsync.compare._progress import ProgressLines
+from seqsync.compare.records import Variant
 from seqsync.compare.runs import FILE_LIST, CommandRun, Ending, Runner
 from seqsync.compare.verdict import RunVerdict, VerdictKind
 from seqsync.integrations.split import single
@@ -117,11 +118,9 @@ def _problem_of_report(path: Path | None) -> str | None:
 
 
 def _run(
-    runner: Runner, name: str, split: str | None, has_dropout: bool, **options: Any
+    runner: Runner, name: str, split: str | None, variant: Variant, **options: Any
 ) -> CommandRun:
-    if not has_dropout:
-        name += " without dropout"
-    run = runner.run(name, split, has_dropout, **options)
+    run = runner.run(variant.name_of(name), split, variant, **options)
     if run.ending in (Ending.FAILED, Ending.TIMED_OUT):
         lines = run.output_to_error.splitlines()[-_SHOWN_LINES:]
         print("\n".join(f"  | {line}" for line in lines), file=sys.stderr, flush=True)
@@ -134,21 +133,32 @@ class _Outcome(NamedTuple):
     judged: list[CommandRun]  # the runs in those roles that were judged, and any perturbed run
 
 
-def _compare(runner: Runner, split: str, has_dropout: bool = True) -> _Outcome:
-    plain = _run(runner, "plain run", None, has_dropout)
+def _compare(runner: Runner, split: str, variant: Variant) -> _Outcome:
+    plain = _run(runner, "plain run", None, variant)
     if obstacle := verdict.obstacle_of_plain_run(plain) or _obstacle_of_ranks(plain, split):
         return _Outcome(obstacle, [plain], [plain])
-    runs = [plain, _run(runner, "split run", split, has_dropout)]
+    runs = [plain, _run(runner, "split run", split, variant)]
     outcome = _Outcome(verdict.judge(*runs), runs, runs)
-    if outcome.verdict.needs_second_run:
+    if variant.precision and outcome.verdict.needs_perturbed_run:
+        # The perturbed run has the command's own variation too, which spares a second plain run.
+        outcome = outcome._replace(judged=[*runs, plain])
+    elif outcome.verdict.needs_second_run:
         outcome = _with_second_run(runner, *runs)
     if outcome.verdict.needs_perturbed_run:
         outcome = _with_perturbed_run(runner, outcome)
-    if outcome.verdict.has_other_masks and has_dropout:
+    if outcome.verdict.has_other_masks and variant.has_dropout:
         runner.say("the split run has other dropout masks, so both are repeated without dropout")
-        repeated = _compare(runner, split, has_dropout=False)
+        repeated = _compare(runner, split, variant._replace(has_dropout=False))
         if all(run.ending is not Ending.FAILED for run in repeated.judged):
             return repeated._replace(runs=outcome.runs)
+    if outcome.verdict.needs_more_bits and (precision := verdict.higher_precision(outcome.judged)):
+        runner.say(f"rounding may hide a fault, so both runs are repeated in {precision}")
+        repeated = _compare(runner, split, variant._replace(precision=precision))
+        result = verdict.in_higher_precision(
+            outcome.verdict, outcome.judged, repeated.verdict, repeated.judged
+        )
+        is_decided = result.kind is not VerdictKind.UNDECIDED
+        return _Outcome(result, outcome.runs, repeated.judged if is_decided else outcome.judged)
     return outcome
 
 
@@ -174,7 +184,7 @@ def _obstacle_of_ranks(plain: CommandRun, split: str) -> RunVerdict | None:
 
 def _with_second_run(runner: Runner, plain: CommandRun, split: CommandRun) -> _Outcome:
     runner.say("the runs differ, so a second plain run shows the command's own variation")
-    second = _run(runner, "second plain run", None, plain.has_dropout)
+    second = _run(runner, "second plain run", None, plain.variant)
     runs = [plain, split, second]
     outcome = _Outcome(verdict.judge(*runs), runs, runs)
     if outcome.verdict.kind is VerdictKind.DIFFERENT or not second.is_complete or not second.steps:
@@ -185,7 +195,7 @@ def _with_second_run(runner: Runner, plain: CommandRun, split: CommandRun) -> _O
     is_undecided = outcome.verdict.kind is VerdictKind.UNDECIDED
     if is_undecided and later.needs_second_run and second.read and verdict.begin_alike(*judged):
         runner.say("the first run may have filled a cache, so a third plain run takes its place")
-        judged.append(_run(runner, "third plain run", None, plain.has_dropout))
+        judged.append(_run(runner, "third plain run", None, plain.variant))
         later = verdict.judge(*judged)
     elif later.kind is not VerdictKind.SAME and not (is_undecided and later.has_other_masks):
         return outcome
@@ -194,8 +204,7 @@ def _with_second_run(runner: Runner, plain: CommandRun, split: CommandRun) -> _O
 
 def _with_perturbed_run(runner: Runner, outcome: _Outcome) -> _Outcome:
     runner.say("a plain run with errors of the size of rounding shows if the model amplifies them")
-    has_dropout = outcome.judged[0].has_dropout
-    perturbed = _run(runner, "perturbed run", None, has_dropout, is_perturbed=True)
+    perturbed = _run(runner, "perturbed run", None, outcome.judged[0].variant, is_perturbed=True)
     judged = [*outcome.judged, perturbed]
     result = verdict.judge(*judged)
     return _Outcome(
@@ -205,7 +214,7 @@ def _with_perturbed_run(runner: Runner, outcome: _Outcome) -> _Outcome:
 
 def _effect_of_codec(runner: Runner, split: str, plain: CommandRun, codec: str) -> CodecEffect:
     runner.say(f"the split run had exact sums, so another run shows the effect of {codec}")
-    encoded = _run(runner, f"run with {codec}", split, plain.has_dropout, codec=codec)
+    encoded = _run(runner, f"run with {codec}", split, plain.variant, codec=codec)
     return CodecEffect.of(codec, plain, encoded)
 
 
@@ -238,7 +247,7 @@ def _main(options: argparse.Namespace) -> int:
         )
         keeps_output = False
         try:
-            result, runs, judged = _compare(runner, options.split)
+            result, runs, judged = _compare(runner, options.split, Variant())
             keeps_output = result.kind is not VerdictKind.SAME
             codec = None if runner.single else _option_variables.codec()  # It acts between nodes.
             if result.kind is VerdictKind.SAME and codec:

@@ -19,7 +19,7 @@ from seqsync.compare.records import (
 )
 from seqsync.compare.runs import CommandRun
 
-PRECISIONS = "bfloat16", "float16", "tf32", "float32"  # from the lowest
+PRECISIONS = "bfloat16", "float16", "tf32", "float32", "float64"  # from the lowest
 _BUFFER_NORM_MIN = 0.01  # the mean of normalized features consists only of rounding errors
 size_text = format_size
 _Process = TypeVar("_Process", bound=RankRecord | HelperRecord)
@@ -153,6 +153,10 @@ def rounding_precision(*runs: CommandRun) -> str:
     """Returns the lowest precision in which a plain and a split run may round differently."""
     found = {x.rounding_precision or x.precision for run in runs for x in run.ranks.values()}
     return min(found, key=PRECISIONS.index, default="float32")
+
+
+def has_32_bits(precision: str) -> bool:
+    return precision in ("float32", "float64")
 
 
 def processes(run: CommandRun) -> list[RankRecord | HelperRecord]:

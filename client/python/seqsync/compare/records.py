@@ -18,11 +18,22 @@ PROBE_MARK = "has-probe"  # a file, which says that some process of the run is b
 Projection = list[float]  # of many tensors; see probe/projection.py
 
 
+class Variant(NamedTuple):
+    """Says how the probe changes the command. Only runs of one variant are compared."""
+
+    has_dropout: bool = True
+    precision: str = ""  # "float32" or "float64", in place of the script's lower types
+
+    def name_of(self, run: str) -> str:
+        name = f"{run} in {self.precision}" if self.precision else run
+        return name if self.has_dropout else f"{name} without dropout"
+
+
 class ProbeRequest(NamedTuple):
     folder: str  # for the records
     steps: int
     pid: int  # of seqsync-compare
-    has_dropout: bool = True  # or else the probe turns it off
+    variant: Variant = Variant()
     is_perturbed: bool = False  # the probe adds errors of the size of rounding
     codec: str = ""  # of SEQSYNC_DAEMON_SUMS; other runs have exact sums in its place
 
@@ -31,7 +42,8 @@ class ProbeRequest(NamedTuple):
 
     @staticmethod
     def of_this_process() -> ProbeRequest:
-        return ProbeRequest(*json.loads(os.environ[REQUEST_VARIABLE]))
+        request = ProbeRequest(*json.loads(os.environ[REQUEST_VARIABLE]))
+        return request._replace(variant=Variant(*request.variant))
 
 
 @dataclass

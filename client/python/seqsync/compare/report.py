@@ -13,7 +13,7 @@ import seqsync
 from seqsync.compare import _benefit, _tensors, files, measures
 from seqsync.compare._codec import CodecEffect
 from seqsync.compare.measures import StepOfRun, difference, size_text
-from seqsync.compare.records import AutoChoices, SplitModel
+from seqsync.compare.records import AutoChoices, SplitModel, Variant
 from seqsync.compare.runs import CommandRun
 from seqsync.compare.verdict import ROUNDING, RunVerdict, VerdictKind, begin_alike, rates_text
 
@@ -41,6 +41,8 @@ def text(
         costs = _cost_table(*_measured(runs, judged))
         steps = _cut(_step_table(judged), _STEP_LINES, rest)
         details = _cut(list(_split_lines(judged[1])), _DETAIL_LINES, rest)
+        if precision := judged[0].variant.precision:
+            steps.insert(0, f"in {precision}:")
         parts = [steps, costs + details]
     reason = f"{verdict.kind.name}: {_reason(verdict, runs, judged)}."
     parts.append(_wrapped(reason))
@@ -67,25 +69,40 @@ def _cut(lines: list[str], most: int, rest: str) -> list[str]:
 
 
 def _measured(runs: Sequence[CommandRun], judged: Sequence[CommandRun]) -> Sequence[CommandRun]:
-    """Returns the plain and the split run whose costs count. Dropout changes memory and time."""
-    return (judged if judged[0].has_dropout else runs)[:2]
+    """Returns the plain and the split run whose costs count. A variant has other costs."""
+    return (judged if judged[0].variant == Variant() else runs)[:2]
 
 
-def _reason(verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[CommandRun]) -> str:
-    """Adds to the verdict on the numbers how it was reached, and what it means for the job."""
-    sentences = [verdict.reason]
-    if not judged[0].has_dropout and not verdict.has_other_masks:
+def _method(
+    verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[CommandRun]
+) -> list[str]:
+    """Returns sentences that say why the verdict rests on other runs than the first two."""
+    sentences = []
+    variant = judged[0].variant
+    if verdict.lower:
+        sentences.append(f"This verdict is from runs in {variant.precision}. {verdict.lower}")
+        if verdict.kind is VerdictKind.SAME:
+            sentences.append(
+                f"A fault of that size would pass if it does not occur in {variant.precision}"
+            )
+    if not variant.has_dropout and not verdict.has_other_masks:
         sentences.append(
             "This is with dropout turned off, since the split run draws other masks, as another "
             "seed would"
         )
-    elif judged[0].has_dropout and judged[0] is not runs[0]:
+    elif variant == Variant() and judged[0] is not runs[0]:
         cause = "the first differs from the later runs"
         if judged[0].read and begin_alike(runs[0], judged[0]):
             cause = "the later runs use a cache that the first has filled"
         elif judged[0].read:
             cause = "the later runs seem to have resumed from the first"
         sentences.append(f"The second plain run is the reference, since {cause}")
+    return sentences
+
+
+def _reason(verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[CommandRun]) -> str:
+    """Adds to the verdict on the numbers how it was reached, and what it means for the job."""
+    sentences = [verdict.reason, *_method(verdict, runs, judged)]
     if verdict.tolerances and (skipped := measures.skipped_buffers(judged[0])):
         names = ", ".join(skipped[:_BUFFER_NAMES])
         if len(skipped) > _BUFFER_NAMES:
@@ -135,7 +152,8 @@ def _aligned(rows: list[list[str]], gap: str = "   ") -> list[str]:
 
 
 def _step_table(runs: Sequence[CommandRun]) -> list[str]:
-    plain, split, *second = map(measures.steps_of, runs[:3])
+    plain, split = map(measures.steps_of, runs[:2])
+    second = [measures.steps_of(run) for run in runs[2:3] if run is not runs[0]]
     rows = [["step", "learning rate", "samples", "gradient differs by", "weight change differs by"]]
     rows[0].append("worst tensor")
     tensors = _tensors.TensorComparison(*runs[:2])
@@ -253,7 +271,7 @@ def as_json(
         "gpus": [record.gpu for record in processes if record.gpu],
         "link_bytes_per_second": {k: v for x in records for k, v in x.links.items()},
         "runs": [_run_json(run, runs[0]) for run in runs],
-        "judged_runs": [_run_json(run, judged[0]) for run in judged],
+        "judged_runs": [_run_json(run, judged[0]) for run in {id(x): x for x in judged}.values()],
         "models": list(map(_model_json, measures.models_of(split_run) if split_run else [])),
     }
 

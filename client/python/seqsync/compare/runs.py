@@ -19,7 +19,7 @@ from seqsync.compare._guard.copies import Copies
 from seqsync.compare._guard.guard import Created, Guard, Refusal
 from seqsync.compare._guard.saves import SaveWatch, written_mebibytes
 from seqsync.compare.probe import GUARD_VARIABLE, SINGLE_VARIABLE, TRACKERS_VARIABLE, trackers
-from seqsync.compare.records import ProbeRequest, RankRecord, TensorsOfUpdate, Update
+from seqsync.compare.records import ProbeRequest, RankRecord, TensorsOfUpdate, Update, Variant
 from seqsync.integrations.split import single
 
 FILE_LIST = "files.txt"  # in the folder of the runs
@@ -54,7 +54,7 @@ class CommandRun:
     output: str = ""  # the end of what the command has printed
     tensors: dict[Update, TensorsOfUpdate] = field(default_factory=dict)
     has_probe: bool = False  # a Python with seqsync has imported PyTorch
-    has_dropout: bool = True  # or else the probe has turned it off
+    variant: Variant = field(default_factory=Variant)
     written: list[Path] = field(default_factory=list)  # and left
     read: list[Path] = field(default_factory=list)  # of the files that earlier runs have written
     found: list[Path] = field(default_factory=list)  # those files, which were there at its start
@@ -100,7 +100,7 @@ class Runner:
         self,
         name: str,
         split: str | None,
-        has_dropout: bool = True,
+        variant: Variant,
         is_perturbed: bool = False,
         codec: str = "",
     ) -> CommandRun:
@@ -108,9 +108,7 @@ class Runner:
         _processes.exit_if_signaled()
         folder = self.folder / name.replace(" ", "-")
         folder.mkdir()
-        request = ProbeRequest(
-            str(folder), self.steps, os.getpid(), has_dropout, is_perturbed, codec
-        )
+        request = ProbeRequest(str(folder), self.steps, os.getpid(), variant, is_perturbed, codec)
         guard = Guard(folder, self._created, self.overwritable)
         kills_before = _kills_for_memory()
         started = time.time()
@@ -125,7 +123,7 @@ class Runner:
         run.tensors = records.read_tensors(folder, ranks)
         run.buffers = records.read_buffers(folder, run.tensors.keys())
         run.has_probe = (folder / records.PROBE_MARK).exists()
-        run.has_dropout = has_dropout
+        run.variant = variant
         run.single = self.single
         run.helpers = records.read_helpers(folder, ranks)
         run.read = read
@@ -311,6 +309,8 @@ def _environment(request: ProbeRequest, split: int | str | None) -> dict[str, st
     environment = {"PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1", **os.environ}
     single.show_all_gpus(environment)  # An exported SEQSYNC_SPLIT has confined this process too.
     environment[records.REQUEST_VARIABLE] = request.encoded()
+    if request.variant.precision:  # TorchScript would keep its types.
+        environment["PYTORCH_JIT"] = "0"
     logs = Path(request.folder, "trackers")
     environment[TRACKERS_VARIABLE] = str(logs)
     trackers.set_variables(environment, logs)  # also for a Python without seqsync

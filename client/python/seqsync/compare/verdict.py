@@ -5,7 +5,8 @@ follows from the precision, and from how much two plain runs differ.
 
 Some models amplify rounding, which a plain run with errors of that size shows: the perturbed run.
 It never widens a limit, since a fault could hide below the amplified errors. It only makes a
-difference undecided that would otherwise count as a fault.
+difference undecided that would otherwise count as a fault. Runs in a higher precision then decide;
+see `in_higher_precision`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from __future__ import annotations
 import enum
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,10 +27,13 @@ from seqsync.compare.records import Projection
 from seqsync.compare.runs import TRACEBACK, CommandRun, Ending
 
 # The relative difference of a gradient that counts as rounding.
-ROUNDING = {"float32": 1e-3, "tf32": 2e-2, "float16": 2e-2, "bfloat16": 1e-1}
+# In float64, some tensors may still have 32 bits.
+ROUNDING = {"float64": 1e-3, "float32": 1e-3, "tf32": 2e-2, "float16": 2e-2, "bfloat16": 1e-1}
 # A difference of up to so many times the perturbed run's may be amplified rounding. In more bits,
 # it comes from fewer events, such as one ReLU that switches, and so varies more between runs.
-_AMPLIFIED_FACTORS = {"float32": 30, "tf32": 10, "float16": 10, "bfloat16": 4}
+_AMPLIFIED_FACTORS = {"float64": 30, "float32": 30, "tf32": 10, "float16": 10, "bfloat16": 4}
+_HIGHER = {"bfloat16": "float32", "float16": "float32", "tf32": "float32", "float32": "float64"}
+_FLOPS_SLACK = 0.02  # of a model's FLOPs, that may be split in one precision only
 _NOISE_FACTOR = 2  # a limit is at least so many times the difference of two plain runs
 _FAULT_FACTOR = 3  # a difference of so many times its limit is a fault; less is undecided
 _SCALE_SHARE = 1 / 3  # of a gradient's limit, by which a common factor may differ from 1
@@ -76,13 +80,19 @@ class RunVerdict(NamedTuple):
     has_other_masks: bool = False  # runs without dropout could change it
     files: tuple[Path, ...] = ()  # those of which the reason speaks
     needs_perturbed_run: bool = False  # amplified rounding could explain the difference
-    is_amplified: bool = False  # the perturbed run differs about as much
+    is_amplified: bool = False  # rounding explains it, as when the perturbed run differs as much
+    needs_more_bits: bool = False  # runs in a higher precision could decide
+    lower: str = ""  # if they have decided, the finding in the script's own precision
     tolerances: tuple[Tolerance, ...] = ()  # of the steps whose numbers were judged
     codec: CodecEffect | None = None
 
 
 def _undecided(reason: str) -> RunVerdict:
     return RunVerdict(VerdictKind.UNDECIDED, reason)
+
+
+def _amplified(reason: str) -> RunVerdict:
+    return RunVerdict(VerdictKind.UNDECIDED, reason, is_amplified=True, needs_more_bits=True)
 
 
 def _different(reason: str) -> RunVerdict:
@@ -102,7 +112,9 @@ def obstacle_of_plain_run(plain: CommandRun) -> RunVerdict | None:
             f"--split {plain.single} is for a script in one process, but the command starts "
             f"{found[1]}. Start the script with python, or use --split auto if it is data-parallel"
         )
-    return None if plain.ending is Ending.OUT_OF_MEMORY else _obstacle(plain)
+    # That the split run fits is worth knowing, but only in the script's own precision.
+    is_of_use = plain.ending is Ending.OUT_OF_MEMORY and not plain.variant.precision
+    return None if is_of_use else _obstacle(plain)
 
 
 def _obstacle(run: CommandRun) -> RunVerdict | None:
@@ -225,10 +237,58 @@ def judge(
     comparison = _Judge(plain, split, second, perturbed)
     if findings := list(comparison.findings()):
         faults = [finding for finding in findings if finding.kind is VerdictKind.DIFFERENT]
-        verdict = (faults or findings)[0]
+        unexplained = [finding for finding in findings if not finding.is_amplified]
+        verdict = (faults or unexplained or findings)[0]
     else:
         verdict = _nothing_compared(plain, split) or _same(plain, split, second)
     return verdict._replace(tolerances=tuple(comparison.tolerances))
+
+
+def higher_precision(runs: Sequence[CommandRun]) -> str | None:
+    """Returns the precision to try after `runs`, unless the probe has failed to raise theirs."""
+    found = measures.rounding_precision(*runs)
+    return _HIGHER.get(found) if runs[0].variant.precision in ("", found) else None
+
+
+def in_higher_precision(
+    low: RunVerdict, runs: Sequence[CommandRun], high: RunVerdict, repeated: Sequence[CommandRun]
+) -> RunVerdict:
+    """Joins the undecided verdict on `runs` with that on their repetition in a higher precision.
+
+    Other types take other kernels, which may lack a fault. So equal runs there count only if
+    rounding explains all differences of `runs`, and if as much was split.
+    """
+    found = f"In {measures.rounding_precision(*runs)}, {low.reason}"
+    wanted = repeated[0].variant.precision
+    reached = measures.rounding_precision(*repeated)
+    if not all(run.is_complete for run in repeated):
+        cause = high.reason
+        if any(run.ending is Ending.OUT_OF_MEMORY for run in repeated):
+            cause += ". Compare with shorter samples or fewer layers"
+        elif any(run.ending is Ending.FAILED for run in repeated):
+            cause += f". A kernel or a check of the script may not allow {wanted}"
+    elif measures.PRECISIONS.index(reached) < measures.PRECISIONS.index(wanted):
+        cause = f"a part of the script still computes in {reached}"
+    elif high.kind is VerdictKind.UNDECIDED:
+        cause = high.reason
+    elif high.kind is VerdictKind.SAME and (name := _less_split(runs[1], repeated[1])):
+        cause = f"the runs are the same there, but less of {name} was split"
+    elif high.kind is VerdictKind.SAME and not low.is_amplified:
+        cause = "the runs are the same there, but rounding does not explain the first difference"
+    else:
+        return high._replace(lower=found)
+    reason = f"{low.reason}. Repeating the runs in {wanted} has not decided: {cause}"
+    return low._replace(reason=reason, files=low.files or high.files)
+
+
+def _less_split(split: CommandRun, repeated: CommandRun) -> str | None:
+    """Returns the name of a model that has had less of its work split in the `repeated` run."""
+    shares = [(x.name, x.flops_share) for x in measures.models_of(repeated) if x.split_batches]
+    for model in measures.models_of(split):
+        share = max((share for name, share in shares if name == model.name), default=0)
+        if model.split_batches and share < model.flops_share - _FLOPS_SLACK:
+            return model.name
+    return None
 
 
 def _without_plain_run(plain: CommandRun, split: CommandRun) -> RunVerdict:
@@ -391,9 +451,9 @@ class _Judge:
         plain, split = ([step.batches for step in x] for x in (self._plain, self._split))
         if plain == split:
             return None
-        return _undecided(
-            "the runs make their steps after different numbers of batches. In float16, that may "
-            "be a step which only one run has skipped for an overflow; compare in another precision"
+        return _amplified(
+            "the runs make their steps after different numbers of batches, as when only one has "
+            "skipped a step for an overflow of float16"
         )
 
     def _schedule(self) -> Iterator[RunVerdict]:
@@ -496,11 +556,11 @@ class _Judge:
         text = f"the {what} of {name} differs by {found:.2g} of its norm in step {number}"
         text += f" (tolerance {tolerances[name]:.2g})"
         if found <= _FAULT_FACTOR * _NOISE_FACTOR * noise.get(name, 0):
-            return _undecided(f"{text}, but by {noise[name]:.2g} between two plain runs too")
+            return _amplified(f"{text}, but by {noise[name]:.2g} between two plain runs too")
         if finding := self._if_amplified(text, found, amplified[name]):
             return finding
         # In fewer bits, rounding can send a token to another expert, and so change a whole tensor.
-        if self._precision == "float32" and found > _FAULT_FACTOR * limit:
+        if measures.has_32_bits(self._precision) and found > _FAULT_FACTOR * limit:
             return _beyond_rounding(text)
         return self._doubtful(f"{text}, which is much for rounding in {self._precision}")
 
@@ -512,19 +572,13 @@ class _Judge:
         """The figures are the differences of the split run and of the perturbed run."""
         if not found <= self._amplified_factor * amplified:
             return None
-        reason = (
+        return _amplified(
             f"{text}. But the model amplifies rounding: errors of that size change the plain run "
-            f"by {amplified:.2g} there, so a fault cannot be told from them. Try a learning rate "
-            f"that is 100 times lower, or fewer --steps{self._remedy()}"
+            f"by {amplified:.2g} there, so a fault cannot be told from them"
         )
-        return RunVerdict(VerdictKind.UNDECIDED, reason, is_amplified=True)
 
     def _doubtful(self, text: str) -> RunVerdict:
-        return _beyond_rounding(text + self._remedy())._replace(kind=VerdictKind.UNDECIDED)
-
-    def _remedy(self) -> str:
-        remedies = {"float32": "", "tf32": "; compare with TF32 turned off"}
-        return remedies.get(self._precision, "; compare in float32")
+        return _beyond_rounding(text)._replace(kind=VerdictKind.UNDECIDED, needs_more_bits=True)
 
     def _within(self, number: int, aspect: _Aspect) -> RunVerdict | None:
         what = aspect.name
@@ -541,9 +595,9 @@ class _Judge:
         if self._has_other_masks:
             return self._other_masks()
         if noise > aspect.scale_limit and found <= _FAULT_FACTOR * _NOISE_FACTOR * noise:
-            return _undecided(
-                f"two plain runs differ too, by {noise:.2g} in {what}; look for a seed from the "
-                "clock or a generator without one. The steps and learning rates are equal"
+            return _amplified(  # Atomic sums on a GPU round differently in each run.
+                f"two plain runs differ too, by {noise:.2g} in {what}; the cause may be a seed "
+                "from the clock or a generator without one. The steps and learning rates are equal"
             )
         text = f"{what} differs by {found:.2g} of its norm (tolerance {aspect.tolerance:.2g})"
         is_scaled = scale_error > max(_FAULT_FACTOR * aspect.scale_limit, rest)

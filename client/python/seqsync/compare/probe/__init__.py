@@ -14,6 +14,7 @@ imports `seqsync.torch`.
     _graphs.py     the types and weights in the autograd graphs
     _memory.py     the peak of memory, and when it is reached
     _dropout.py    turns dropout off, if the command asks for that
+    _precision.py  computes in float32 or float64, if the command asks for that
     _rounding.py   adds errors of the size of rounding, if the command asks for that
     _nodes.py      divides the ranks between two daemons, if the command asks for that
     trackers.py    turns experiment trackers off
@@ -29,6 +30,7 @@ import random
 import sys
 from pathlib import Path
 from types import ModuleType
+from typing import TYPE_CHECKING
 
 from seqsync._launching.helpers import is_helper
 from seqsync._patching import after_import
@@ -37,6 +39,9 @@ from seqsync.compare._guard import limits
 from seqsync.compare.probe import _stores, trackers
 from seqsync.errors import Error
 from seqsync.integrations.split import single
+
+if TYPE_CHECKING:
+    from seqsync.compare.records import Variant
 
 GUARD_VARIABLE = "_SEQSYNC_COMPARE_GUARD"  # says that each process must have the guard's filter
 TRACKERS_VARIABLE = "_SEQSYNC_COMPARE_TRACKERS"  # names the folder to which trackers may log
@@ -75,18 +80,26 @@ def _seed() -> int:
 
 
 def _watch_helper(_torch: ModuleType) -> None:
-    from seqsync.compare.probe import _dropout, _helpers, _memory
+    from seqsync.compare.probe import _helpers, _memory
     from seqsync.compare.records import ProbeRequest
 
     request = ProbeRequest.of_this_process()
     _helpers.record_memory(request.folder)
     _memory.leave_out_probe_of_links()
-    if not request.has_dropout:  # A copy of the model brings none of seqsync's own patches.
+    _apply(request.variant)  # A copy of the model brings none of seqsync's own patches.
+
+
+def _apply(variant: Variant) -> None:
+    from seqsync.compare.probe import _dropout, _precision
+
+    if not variant.has_dropout:
         _dropout.turn_off()
+    if variant.precision:
+        _precision.raise_to(variant.precision)
 
 
 def _watch(seed: int, torch: ModuleType) -> None:
-    from seqsync.compare.probe import _dropout, _nodes, _rounding
+    from seqsync.compare.probe import _nodes, _rounding
     from seqsync.compare.probe.recorder import StepRecorder
     from seqsync.compare.records import PROBE_MARK, ProbeRequest
 
@@ -94,8 +107,7 @@ def _watch(seed: int, torch: ModuleType) -> None:
     torch.cuda.manual_seed_all(seed)  # which does not start CUDA
     request = ProbeRequest.of_this_process()
     StepRecorder(request).install()
-    if not request.has_dropout:
-        _dropout.turn_off()
+    _apply(request.variant)
     if request.is_perturbed:
         _rounding.perturb_layers()
     if request.codec:

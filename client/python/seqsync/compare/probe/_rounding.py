@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from seqsync import _patches
 
 # The greatest error, as a share of the mean magnitude of an output
-_ERRORS = {torch.float32: 4e-6, torch.float16: 5e-4, torch.bfloat16: 4e-3}
+_ERRORS = {torch.float64: 1e-14, torch.float32: 4e-6, torch.float16: 5e-4, torch.bfloat16: 4e-3}
 _FREQUENCY = 1000  # of the sine that turns a value into its error
 
 

@@ -68,6 +68,8 @@ def precision_of(other_types: Collection[torch.dtype], weights: Collection[Tenso
         return "bfloat16"
     if torch.float16 in types:
         return "float16"
+    if torch.float64 in types and torch.float32 not in types:
+        return "float64"
     has_convolutions = any(x.ndim > 2 for x in weights)
     return "tf32" if _memory.used_gpus() and _allows_tf32(has_convolutions) else "float32"
 
