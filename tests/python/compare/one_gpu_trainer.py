@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader
 
 OPTIONS = sys.argv[1:]
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
-WIDTH = 32
-LENGTHS = [64, 64, 64] if "short" in OPTIONS else [1100, 1111, 64, 1133]
+WIDTH = 16 if "short" in OPTIONS else 32
+LENGTHS = [8, 8, 8] if "short" in OPTIONS else [1100, 1111, 64, 1133]
 DROPOUT = 0.2 if "dropout" in OPTIONS else 0.0
 
 
@@ -38,6 +38,7 @@ class Net(nn.Module):
         self.layers = nn.ModuleList([Layer(), Layer()])
 
     def forward(self, x):
+        x = x.half() if "half" in OPTIONS else x
         for layer in self.layers:
             x = layer(x)
         return x
@@ -51,7 +52,7 @@ def kill_helpers():
 
 
 # Nothing sets a seed, so the runs are equal only if seqsync-compare does.
-model = Net().to(DEVICE)
+model = Net().to(DEVICE, torch.float16 if "half" in OPTIONS else torch.float32)
 optimizer = torch.optim.AdamW(model.parameters())
 samples = [torch.randn(1, length, WIDTH) for length in LENGTHS]
 for step, x in enumerate(DataLoader(samples, batch_size=None), 1):

@@ -41,7 +41,7 @@ def in_helpers(place):
 def test_a_right_run_is_the_same_and_has_the_peak_of_its_helper(compare, place):
     output = compare("hook", status=0)
     assert "SAME: the split run has the plain run's weights in 3 steps" in output
-    assert "Net: 2 of 3 batches were split" in output
+    assert "Net: 3 of 3 batches were split" in output
     assert "With single, up to 2 of the 3 batches of Net would run whole" in output
     assert re.search(r"memory of the script \d.* memory of the helper - \d", output)
     assert "warning" not in output and "has written" not in output
@@ -61,7 +61,7 @@ def test_a_right_run_is_the_same_and_has_the_peak_of_its_helper(compare, place):
 def test_the_plain_run_has_one_gpu_and_the_helpers_have_the_others(compare, place, split, count):
     place.environment |= {"CUDA_VISIBLE_DEVICES": "3,2,1,0", "SEQSYNC_SPLIT": "single"}
     output = compare(status=0, split=split, under=[MOCK_GPUS])
-    assert "Net: 2 of 3 batches were split" in output
+    assert "Net: 3 of 3 batches were split" in output
     report = report_in(place)
     assert (report["ranks"], report["split"], len(report["gpus"])) == (1, count, count)
     plain, run = report["runs"]
@@ -92,15 +92,29 @@ def test_a_fault_in_a_helper_is_found(compare, in_helpers):
 def test_dropout_is_turned_off_in_the_helpers_too(compare, place):
     output = compare("dropout", status=0)
     assert "This is with dropout turned off" in output
-    assert "Net: 2 of 3 batches were split" in output
+    assert "Net: 3 of 3 batches were split" in output
     assert report_in(place)["judged_runs"][1]["steps"][0]["gradient_difference"] < 1e-5
+
+
+@pytest.mark.prerelease
+@pytest.mark.slow
+def test_the_helpers_compute_in_the_higher_precision_too(start, finish, place):
+    code = (
+        "import functools, sys; from seqsync.compare import command; del sys.argv[1:4]; "
+        "command.Variant = functools.partial(command.Variant, precision='float64'); "
+        "sys.exit(command.main())"
+    )
+    under = sys.executable, "-c", code
+    output = finish(start(sys.executable, TRAINER, "half", split="single", under=under), 0)
+    assert "up to rounding in float64" in output and "warning" not in output
+    assert 0 < report_in(place)["judged_runs"][1]["steps"][0]["gradient_difference"] < 1e-12
 
 
 @pytest.mark.prerelease
 @pytest.mark.slow
 def test_a_run_without_a_turn_does_not_pass(compare):
     output = compare("short", status=2)
-    assert re.search("has split no training call.* a sample of over 1,024 tokens", output)
+    assert re.search("has split no training call.* a second visible GPU", output)
 
 
 @pytest.mark.prerelease

@@ -2,8 +2,8 @@
 
     torchrun --nproc-per-node 2 x_vector.py [OPTION ...]
 
-`half` hard-codes float16, and `strict` refuses float64. The other options plant a fault in the split
-run: `scale` doubles the loss, and `late` raises it by 1 % once rounding has been amplified.
+`half` hard-codes float16, and `strict` refuses float64. The other options plant a fault in the
+split run: `scale` doubles the loss, and `late` raises it by 1 % once rounding has been amplified.
 """
 
 import os

@@ -314,8 +314,8 @@ def _nothing_compared(plain: CommandRun, split: CommandRun) -> RunVerdict | None
         reason = "seqsync has split no training call, so the equal runs show nothing"
         if split.single:
             reason += (
-                ". A split needs a second visible GPU, and a sample of over 1,024 tokens or "
-                "SEQSYNC_SPLIT_ABOVE=0. See the split run's warnings"
+                ". A split needs a second visible GPU, and token IDs need a sample of over "
+                "1,024 tokens or SEQSYNC_SPLIT_ABOVE=0. See the split run's warnings"
             )
         return _undecided(reason)
     steps = measures.steps_of(plain)
