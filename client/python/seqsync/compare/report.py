@@ -40,9 +40,10 @@ def text(
     if len(judged) > 1:
         costs = _cost_table(*_measured(runs, judged))
         steps = _cut(_step_table(judged), _STEP_LINES, rest)
-        details = _cut(list(_split_lines(judged[1])), _DETAIL_LINES, rest)
         if precision := judged[0].variant.precision:
             steps.insert(0, f"in {precision}:")
+        split = runs[1] if precision else judged[1]  # whose gathers have their real sizes
+        details = _cut(list(_split_lines(split)), _DETAIL_LINES, rest)
         parts = [steps, costs + details]
     reason = f"{verdict.kind.name}: {_reason(verdict, runs, judged)}."
     parts.append(_wrapped(reason))
