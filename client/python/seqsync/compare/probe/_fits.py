@@ -9,6 +9,7 @@ which `auto` never does, and their encoder's precision would then widen the limi
 
 from __future__ import annotations
 
+import sys
 import weakref
 from typing import Any
 
@@ -24,14 +25,13 @@ class FitWatch:
         self._has_whole_inference = False
 
     def install(self, facts: Any) -> None:
-        from seqsync.torch._split.calls import joining_facts as joining
-
+        joining: Any = sys.modules["seqsync.torch._split.calls.joining_facts"]
         original = facts.assess
-        is_long = joining.is_longer_than_prompt  # type: ignore[attr-defined]
+        is_long = joining.is_longer_than_prompt
 
         def may_be_long(inputs: Any) -> bool:
             """A prompt consists of token IDs."""
-            tensors = joining.tensors_of(inputs).values()  # type: ignore[attr-defined]
+            tensors = joining.tensors_of(inputs).values()
             return is_long(inputs) or any(x.is_floating_point() for x in tensors)
 
         def assess(model: Any, module: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
@@ -42,7 +42,7 @@ class FitWatch:
             if has_gradients:
                 fits[model.planned_calls] = found.fit.is_whole
             elif found.tokens <= facts.PROMPT_TOKENS and not (
-                may_be_long(inputs) or joining._gets_training_batches(module, False)
+                may_be_long(inputs) or joining.gets_training_batches(module, False)
             ):
                 return found
             # A call that may get no turn for balance would need more memory in one.
@@ -54,7 +54,7 @@ class FitWatch:
         facts.assess = assess
         facts.for_small_call = lambda _: 0
         facts.is_tiny = lambda *_: False
-        joining.is_longer_than_prompt = may_be_long  # type: ignore[attr-defined]
+        joining.is_longer_than_prompt = may_be_long
 
     def write_to(self, record: RankRecord) -> None:
         record.has_whole_inference = self._has_whole_inference

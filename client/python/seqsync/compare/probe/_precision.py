@@ -12,7 +12,7 @@ values of a fixed size.
 from __future__ import annotations
 
 import functools
-import sys
+import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -47,7 +47,9 @@ def _is_for_script() -> bool:
     """PyTorch and seqsync rely on the types of their own buffers, as `GradScaler` does."""
     if torch.compiler.is_dynamo_compiling():
         return True
-    caller = str(sys._getframe(3).f_globals.get("__name__"))  # above the wrapper and its patch
+    frame: Any = inspect.currentframe()
+    caller = str(frame.f_back.f_back.f_back.f_globals.get("__name__"))  # past wrapper and patch
+    del frame  # or this cycle would keep the callers' tensors
     is_own = caller.partition(".")[0] in ("torch", "seqsync")
     return not is_own or caller.startswith("torch.nn.modules.")
 
