@@ -9,19 +9,21 @@
  *   CODEC_F32   x' = x. It has no residual.
  *   CODEC_BF16  x' = x rounded to bf16, to nearest, ties to even. |x - x'| <= 2^-8 |x|, or 2^-134.
  *   CODEC_INT8  blocks of 64 values (the last may be shorter), each with a scale of its own:
- *               s = the smallest bf16 >= RN(max |x| / 127), but at least 2^-126
- *               q = RN(RN(x RN(1 / s))), within -127 .. 127; x' = q s, which f32 holds exactly
- *               |x - x'| <= (1/2 + 2^-15) s, and s <= (1 + 2^-7) max |x| / 127 or 2^-126. The
- *               reciprocal and the product may each be wrong by 2^-24, hence the 2^-15 at 127. One
- *               block is 2 bytes of scale and a byte for each value: 66 for 256, 3.88 times
+ *               s = the smallest bf16 >= m^(1/4) / 127 for the largest magnitude m, at least 2^-31
+ *               x' = (q s)^4 with the sign of q, for that q in -127 .. 127 which comes nearest to
+ * x. Roots and squares are each rounded to f32. |x - x'| <= |x|, and unless s is the least, |x -
+ * x'| <= 0.0165 m. One block is 2 bytes of scale and a byte for each value: 66 for 256, 3.88 times
  * smaller.
  *
- * The new residual is x - x', exactly. In bf16, and in int8 where q is not 0, it is a multiple of
- * the last place of x and no larger than x, so f32 holds it. (Where q is 1 and x is below s / 2, by
- * an error of rounding, x' - x is larger than x by as little; but then both are between the same
- * powers of two: s has 8 bits, and is not a power itself, or its reciprocal would have no error.)
- * Over steps t, the values that were decoded and the last residual therefore add up to what went in
- * but for the rounding of x: |sum x' + residual - sum src| <= 2^-24 sum |x|.
+ * Adam moves a weight equally far whatever the size of its gradient, so small values matter too.
+ * With equal steps, a value below m / 254 would arrive as rare large pulses, which inflate Adam's
+ * second moment. With fourth powers, a value of m / 1000 is within 9 %, and only one below
+ * m / (5 x 10^8) is 0. So a block may also span two weights.
+ *
+ * The new residual is x - x', rounded to f32, which is exact in bf16 and for |q| > 2. Over steps t,
+ * the values that were decoded and the last residual therefore add up to what went in but for
+ * rounding: |sum x' + residual - sum src| <= 2^-23 sum |x|. At the least scale, where m <= 2^-96,
+ * the new residual is 0.
  *
  * Nothing is clipped. Values that are not finite, or round to what is not, are reported by
  * encoding, and travel: in bf16 as they are, in int8 as a block of NaN (also where a magnitude is
@@ -39,7 +41,7 @@
 #include <stdint.h>
 
 #define CODEC_BLOCK 64
-#define CODEC_INT8_MAX 0x1.f8p127f /* largest magnitude that CODEC_INT8 takes for finite */
+#define CODEC_INT8_MAX 0x1.ep127f /* largest magnitude that CODEC_INT8 takes for finite */
 
 enum codec {
     CODEC_F32 = 0,

@@ -77,11 +77,51 @@ INLINE int32_t largest_lane(i32v a)
 #endif
 }
 
+/* ---- the values of int8 ---- */
+
+#define LEAST_SCALE_BITS 0x30000000 /* 2^-31, whose fourth power is still a normal number */
+
+INLINE f32v square_root(f32v a)
+{
+#if VECTOR_BYTES == 64 && defined(__AVX512F__)
+    return (f32v)_mm512_sqrt_ps((__m512)a);
+#elif VECTOR_BYTES == 32 && defined(__AVX2__)
+    return (f32v)_mm256_sqrt_ps((__m256)a);
+#elif VECTOR_BYTES == 16 && defined(__SSE2__)
+    return (f32v)_mm_sqrt_ps((__m128)a);
+#else
+    for (size_t lane = 0; lane < VECTOR_LANES_32; lane++) {
+        a[lane] = __builtin_sqrtf(a[lane]);
+    }
+    return a;
+#endif
+}
+
+INLINE f32v fourth_root(f32v a)
+{
+    return square_root(square_root(a));
+}
+
+/* The magnitude that @q stands for. */
+INLINE f32v int8_magnitude(i32v q, float scale)
+{
+    const f32v root = __builtin_convertvector(q, f32v) * scale;
+    const f32v square = root * root;
+
+    return square * square;
+}
+
+/* @magnitude, with the highest bit of @sign. */
+INLINE f32v with_sign(f32v magnitude, i32v sign)
+{
+    return (f32v)((i32v)magnitude | (sign & INT32_MIN));
+}
+
 /* ---- encoding ---- */
 
 /*
  * Blocks of int8 are encoded as many at a time as a vector has lanes: a block's scale needs all of
- * its values, and two divisions, which the next block need not wait for.
+ * its values, two roots and two divisions, which the next block need not wait for.
  */
 #define GROUP_BLOCKS VECTOR_LANES_32
 
@@ -106,8 +146,8 @@ INLINE int32_t largest_magnitude(const float *src, const float *residual)
 /* The scales of blocks whose largest magnitudes have these bits. */
 INLINE f32v int8_scales(i32v most)
 {
-    const i32v least = (i32v){0} + 0x00800000;
-    const u32v step = (u32v)((f32v)most / 127.0f);
+    const i32v least = (i32v){0} + LEAST_SCALE_BITS;
+    const u32v step = (u32v)(fourth_root((f32v)most) / 127.0f);
 
     return (f32v)max_i32v((i32v)((step + 0xFFFF) & 0xFFFF0000), least);
 }
@@ -131,17 +171,26 @@ INLINE void encode_int8_block(const float *src, const float *residual, float *re
 {
     const float scale = float_of_bits(scale_bits);
     const uint16_t word = (uint16_t)(scale_bits >> 16);
+    /* The residuals of an idle block would stay subnormal, which is slow on some processors. */
+    const int32_t kept = scale_bits == LEAST_SCALE_BITS ? 0 : -1;
     i32v q[BLOCK_VECTORS];
 
     memcpy(wire, &word, sizeof(word));
     for (size_t v = 0; v < BLOCK_VECTORS; v++) {
         const size_t i = v * VECTOR_LANES_32;
         const f32v x = sum_with_residual(src, residual, i);
-        /* Adding and taking away 1.5 x 2^23 rounds to an integer. */
-        const f32v rounded = (x * inverse + 0x1.8p23f) - 0x1.8p23f;
-        q[v] = __builtin_convertvector(rounded, i32v);
+        const f32v size = abs_f32v(x);
+        /* Rounding the root could more than double a small value, which then never comes to rest.
+         * So the values on both sides are compared. A comparison gives -1 where it holds. */
+        i32v low = __builtin_convertvector(fourth_root(size) * inverse, i32v);
+        low += low > 126;
+        const f32v below = int8_magnitude(low, scale), above = int8_magnitude(low + 1, scale);
+        const i32v is_above = size - below > above - size;
+        const i32v is_negative = (i32v)x >> 31;
+        q[v] = ((low - is_above) ^ is_negative) - is_negative;
         if (ret_residual) {
-            write_i32v(ret_residual + i, (i32v)(x - rounded * scale), false);
+            const f32v sent = (f32v)select_i32v(is_above, (i32v)above, (i32v)below);
+            write_i32v(ret_residual + i, (i32v)(x - with_sign(sent, (i32v)x)) & kept, false);
         }
     }
     for (size_t v = 0; v < BLOCK_VECTORS; v += 4) {
@@ -249,7 +298,7 @@ INLINE f32v decode_int8_vector(const uint8_t *wire, size_t i)
 
     memcpy(&word, block, sizeof(word));
     const i32v q = read_int8((const int8_t *)block + sizeof(word) + i % CODEC_BLOCK);
-    return __builtin_convertvector(q, f32v) * float_of_bits((uint32_t)word << 16);
+    return with_sign(int8_magnitude(q, float_of_bits((uint32_t)word << 16)), q);
 }
 
 /* acc[i] = or += x', and dst[i] = x'. */

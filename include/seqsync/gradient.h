@@ -33,7 +33,7 @@
  * magnitude is m, by
  *
  *   SEQSYNC_WIRE_BF16  2^-8 |x| at most
- *   SEQSYNC_WIRE_INT8  0.004 m at most: half a step of m / 127
+ *   SEQSYNC_WIRE_INT8  0.0165 m at most; a small x by far less, as by 9 % at m / 1000
  *
  * Means of bf16 and f16 are rounded to their type after that; with WIRE_BF16 they travel in it,
  * since that is no larger. So the sum of a node's only rank is not changed at all on its way in

@@ -457,13 +457,13 @@ static double wire_rounding(void)
 
 /*
  * Values are at most 1. In bf16 a mean is wrong by 2^-8 for the partials, and as much for itself,
- * and for the partials of teams if there are any. In int8 half a step is 0.004 of the largest (1.02
- * with residuals): a single mean is wrong by the residuals of two steps. And each is rounded to its
- * type.
+ * and for the partials of teams if there are any. In int8 half a step is 0.0165 of the largest
+ * (1.02 with residuals): a single mean is wrong by the residuals of two steps. And each is rounded
+ * to its type.
  */
 static double wire_limit(uint32_t wire, uint32_t stages)
 {
-    return wire_rounding() + (wire == SEQSYNC_WIRE_INT8   ? stages * 0.0082
+    return wire_rounding() + (wire == SEQSYNC_WIRE_INT8   ? stages * 0.0337
                               : wire == SEQSYNC_WIRE_BF16 ? stages * 0x1.02p-8
                                                           : 0);
 }
@@ -479,11 +479,11 @@ static void wire_within(const double *sum, const double *exact, double limit)
 }
 
 /*
- * Sums over steps are wrong by the last residuals only, 0.0041 for each encoding.
+ * Sums over steps are wrong by the last residuals only, 0.0169 for each encoding.
  */
 static double wire_limit_of_sums(uint32_t wire, uint64_t steps, uint32_t stages)
 {
-    return wire == SEQSYNC_WIRE_INT8 ? stages * 0.0041 + (double)steps * 2 * wire_rounding()
+    return wire == SEQSYNC_WIRE_INT8 ? stages * 0.0169 + (double)steps * 2 * wire_rounding()
                                      : wire_limit(wire, stages) * (double)steps;
 }
 

@@ -83,8 +83,9 @@ static float worst_error(int64_t count)
     return worst;
 }
 
-/* The other nodes' sums are up to 3 together, and the result up to 4. Each loses 1/250 at most. */
-#define ERROR_MAX (7.0f / 250)
+/* The other nodes' sums are up to 3 together, and the result up to 4. Each loses a share. */
+#define LOSS_MAX(wire) ((wire) == SEQSYNC_WIRE_INT8 ? 0.0165f : 0.004f)
+#define ERROR_MAX(wire) (7 * LOSS_MAX(wire))
 
 /* The upper half of a float is a bf16. These values are not in a shared buffer. */
 static void sum_of_bf16(enum seqsync_wire wire)
@@ -103,7 +104,7 @@ static void sum_of_bf16(enum seqsync_wire wire)
         bits = (uint32_t)halves[i] << 16;
         memcpy(&values[i], &bits, sizeof(bits));
     }
-    EXPECT(worst_error(SOME) <= ERROR_MAX + 4.0f / 256);
+    EXPECT(worst_error(SOME) <= ERROR_MAX(wire) + 4.0f / 256);
     memset(residual, 0, SOME * sizeof(*residual));
 }
 
@@ -117,7 +118,7 @@ static void sums(void)
             fill(counts[c]);
             sum(values, NULL, counts[c], SEQSYNC_F32, wires[w]);
             expect_equal_on_all_ranks(values, (size_t)counts[c] * sizeof(*values));
-            EXPECT(worst_error(counts[c]) <= ERROR_MAX);
+            EXPECT(worst_error(counts[c]) <= ERROR_MAX(wires[w]));
         }
         EXPECT(worst_error(COUNT) > 0);
         sum_of_bf16(wires[w]);
@@ -145,7 +146,7 @@ static void feedback(void)
         }
     }
     for (int i = 0; i < SOME; i++) {
-        EXPECT(fabs(totals[i]) <= ERROR_MAX);
+        EXPECT(fabs(totals[i]) <= ERROR_MAX(SEQSYNC_WIRE_INT8));
     }
     EXPECT(residual[OFFSET - 1] == 0 && residual[OFFSET + SOME] == 0);
 }

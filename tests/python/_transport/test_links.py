@@ -191,7 +191,7 @@ def wire_formats():
     torch.manual_seed(0)
     x, counts = torch.randn(64, 256), {}
     # The bounds of gradient.h for two encodings. With int8, each also adds its last residual.
-    for name, bound in ("f32", 1e-6), ("bf16", 2 * 2**-8), ("int8", 4 * 0.004):
+    for name, bound in ("f32", 1e-6), ("bf16", 2 * 2**-8), ("int8", 4 * 0.0165):
         torch.manual_seed(0)
         layers = [nn.Linear(256, 256), nn.Linear(256, 8).double()]
         layers[1].register_forward_pre_hook(lambda _, args: args[0].double())

@@ -84,9 +84,11 @@ static void fill(struct fixture *f, float *to, size_t n)
         for (size_t i = first; i < first + CODEC_BLOCK && i < n; i++) {
             float value = ldexpf(unit(f), exponent);
             if (kind == 1) {
-                const float tie = ldexpf((float)(next(f) % 254) / 2, exponent);
+                const int q = (int)(next(f) % 127);
+                const float tie =
+                    ldexpf(powf((float)q, 4) + powf((float)q + 1, 4), 4 * exponent - 1);
                 const float ways[] = {tie, nextafterf(tie, 0), nextafterf(tie, INFINITY), -tie};
-                value = i == first ? ldexpf(127, exponent) : ways[next(f) % 4];
+                value = i == first ? ldexpf(powf(127, 4), 4 * exponent) : ways[next(f) % 4];
             } else if (kind == 2) {
                 value = i == first ? value * 1000 : value / 1000;
             } else if (kind == 3) {
@@ -121,11 +123,29 @@ static float int8_scale(const float *x, size_t n)
     for (size_t i = 0; i < n; i++) {
         most = fmaxf(most, fabsf(x[i]));
     }
-    volatile float step = most / 127;
+    volatile float step = sqrtf(sqrtf(most)) / 127;
     const uint32_t low = bits_of(step) & 0xFFFF0000;
     const float scale = of_bits(low) < step ? of_bits(low + 0x10000) : of_bits(low);
 
-    return fmaxf(scale, 0x1p-126f);
+    return fmaxf(scale, 0x1p-31f);
+}
+
+static float int8_value(int q, float scale)
+{
+    const float square = ((float)q * scale) * ((float)q * scale);
+
+    return square * square;
+}
+
+/* It tries all values, and takes the smaller of two that are equally near. */
+static int8_t nearest_int8(float x, float scale)
+{
+    int q = 0;
+
+    while (q < 127 && fabsf(x) - int8_value(q, scale) > int8_value(q + 1, scale) - fabsf(x)) {
+        q++;
+    }
+    return (int8_t)(x < 0 ? -q : q);
 }
 
 static void expect_int8(const float *x, size_t n, uint8_t *wire)
@@ -133,12 +153,10 @@ static void expect_int8(const float *x, size_t n, uint8_t *wire)
     for (size_t first = 0; first < n; first += CODEC_BLOCK) {
         const size_t count = n - first < CODEC_BLOCK ? n - first : CODEC_BLOCK;
         const float scale = int8_scale(x + first, count);
-        volatile float inverse = 1 / scale;
         const uint16_t word = (uint16_t)(bits_of(scale) >> 16);
         memcpy(wire, &word, 2);
         for (size_t i = 0; i < count; i++) {
-            volatile float product = x[first + i] * inverse;
-            wire[2 + i] = (uint8_t)(int8_t)rintf(product);
+            wire[2 + i] = (uint8_t)nearest_int8(x[first + i], scale);
         }
         wire += 2 + count;
     }
@@ -231,8 +249,8 @@ static void bf16_is_rounded_to_nearest_even(void **state)
     }
 }
 
-/* x = x' + residual exactly, and the residual is as small as the header says. */
-static void what_is_lost_is_kept_exactly(void **state)
+/* x = x' + residual, and the residual is as small as the header says. */
+static void what_is_lost_is_kept(void **state)
 {
     struct fixture *f = *state;
     enum { N = 4990 };
@@ -250,16 +268,19 @@ static void what_is_lost_is_kept_exactly(void **state)
                 volatile float x = f->src[0][i] + f->residual[i];
                 const double lost = (double)f->lost[i];
                 f->to[i] = x;
-                assert_true((double)f->decoded[0][i] + lost == (double)x);
                 if (c == 0) {
+                    assert_true((double)f->decoded[0][i] + lost == (double)x);
                     assert_true(fabs(lost) <= fmax(0x1p-8 * fabs((double)x), 0x1p-134));
                 }
             }
             for (size_t i = 0; c == 1 && i < N; i++) {
                 const size_t first = i / CODEC_BLOCK * CODEC_BLOCK;
                 const size_t count = N - first < CODEC_BLOCK ? N - first : CODEC_BLOCK;
-                const double scale = (double)int8_scale(f->to + first, count);
-                assert_true(fabs((double)f->lost[i]) <= (0.5 + 0x1p-15) * scale);
+                const float scale = int8_scale(f->to + first, count);
+                const float error = f->to[i] - f->decoded[0][i];
+                assert_true(f->lost[i] == (scale == 0x1p-31f ? 0 : error));
+                assert_true(fabsf(error) <= fabsf(f->to[i]));
+                assert_true(fabsf(error) <= 0.016f * int8_value(127, scale));
             }
         }
     }
@@ -280,7 +301,7 @@ static void sums_over_steps_account_for_everything(void **state)
                 f->src[0][i] = unit(f) * (i % 7 == 0 ? 1000.0f : 1.0f);
                 volatile float x = f->src[0][i] + f->residual[i];
                 in[i] += (long double)f->src[0][i];
-                bound[i] += 0x1p-24L * fabsl((long double)x);
+                bound[i] += (c == 0 ? 0x1p-24L : 0x1p-23L) * fabsl((long double)x);
             }
             assert_false(codec_encode(lossy[c], f->src[0], f->residual, f->residual, N, f->wire[0],
                                       &element));
@@ -292,7 +313,7 @@ static void sums_over_steps_account_for_everything(void **state)
         for (size_t i = 0; i < N; i++) {
             assert_true(fabsl(out[i] + (long double)f->residual[i] - in[i]) <= bound[i]);
             /* It does not grow: half a step of a block whose largest is 1000 and a residual. */
-            assert_true(fabsf(f->residual[i]) <= 1000 / 127.0f);
+            assert_true(fabsf(f->residual[i]) <= 0.0165f * 1017);
         }
     }
 }
@@ -305,7 +326,7 @@ static void small_values_arrive_by_the_feedback(void **state)
     float with = 0, without = 0;
     size_t element;
 
-    f->src[0][0] = 127;
+    f->src[0][0] = 2.58e8f; /* so the smallest value is about 1 */
     f->src[0][1] = 0.25f;
     for (int step = 0; step < STEPS; step++) {
         (void)codec_encode(CODEC_INT8, f->src[0], f->residual, f->residual, 2, f->wire[0],
@@ -317,7 +338,48 @@ static void small_values_arrive_by_the_feedback(void **state)
         without += f->to[1];
     }
     assert_true(without == 0);
-    assert_true(fabsf(with - 0.25f * STEPS) <= 0.5f);
+    assert_true(fabsf(with - 0.25f * STEPS) <= 0.52f);
+}
+
+/* Adam moves a weight by the mean of its gradients over their root mean square. */
+static void a_small_gradient_keeps_its_size_beside_a_large_one(void **state)
+{
+    struct fixture *f = *state;
+    static const float ratios[] = {100, 1e3f, 1e4f, 1e6f};
+    size_t element;
+
+    for (size_t r = 0; r < sizeof(ratios) / sizeof(ratios[0]); r++) {
+        float sums[2] = {0}, squares[2] = {0};
+        memset(f->residual, 0, sizeof(f->residual));
+        for (int step = 0; step < 1000; step++) {
+            f->src[0][0] = ratios[r] * (1 + unit(f));
+            f->src[0][1] = 1 + unit(f);
+            (void)codec_encode(CODEC_INT8, f->src[0], f->residual, f->residual, 2, f->wire[0],
+                               &element);
+            codec_decode(CODEC_INT8, f->wire[0], 2, f->to);
+            const float values[] = {f->src[0][1], f->to[1]};
+            for (int i = 0; i < 2; i++) {
+                sums[i] += values[i];
+                squares[i] += values[i] * values[i];
+            }
+        }
+        assert_true(sums[1] / sqrtf(squares[1]) >= 0.9f * sums[0] / sqrtf(squares[0]));
+    }
+}
+
+static void the_residuals_of_an_idle_block_become_zero(void **state)
+{
+    struct fixture *f = *state;
+    size_t element;
+
+    for (size_t i = 0; i < CODEC_BLOCK; i++) {
+        f->residual[i] = unit(f);
+    }
+    for (int step = 0; step < 20; step++) {
+        (void)codec_encode(CODEC_INT8, f->src[0], f->residual, f->residual, CODEC_BLOCK, f->wire[0],
+                           &element);
+    }
+    assert_memory_equal(f->residual, f->src[0], CODEC_BLOCK * sizeof(float));
 }
 
 /* Of sums over 8000 and 100 in turn, a residual that joined as it is would be 80 times too large in
@@ -348,7 +410,7 @@ static void a_residual_is_made_good_in_the_measure_of_the_sum(void **state)
         before = count > 0 ? count : before;
         for (size_t i = 0; i < N; i++) {
             assert_true(fabs(out[i] + (double)(f->residual[i] / before) - in[i]) <= 1e-5);
-            assert_true(fabsf(f->residual[i] / before) <= 1.02f / 254);
+            assert_true(fabsf(f->residual[i] / before) <= 0.0165f * 1.02f);
         }
     }
 }
@@ -565,9 +627,11 @@ int main(int argc, char **argv)
         TEST(the_wire_is_as_much_smaller_as_it_should),
         TEST(case_d36_encoding_follows_the_formula),
         TEST(bf16_is_rounded_to_nearest_even),
-        TEST(what_is_lost_is_kept_exactly),
+        TEST(what_is_lost_is_kept),
         TEST(sums_over_steps_account_for_everything),
         TEST(small_values_arrive_by_the_feedback),
+        TEST(a_small_gradient_keeps_its_size_beside_a_large_one),
+        TEST(the_residuals_of_an_idle_block_become_zero),
         TEST(a_residual_is_made_good_in_the_measure_of_the_sum),
         TEST(every_kernel_gives_the_same_bits),
         TEST(sums_are_those_of_the_decoded),
