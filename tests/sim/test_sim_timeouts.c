@@ -93,6 +93,46 @@ static void another_job_keeps_the_default(void **state)
     sim_free(sim);
 }
 
+/* Node 2 is cut off in a step: for most of the step timeout, or for good. */
+static void outage(uint32_t after_ms, bool ends)
+{
+    struct sim *sim = sim_new_patient(after_ms, 3, LONG_MS / 4);
+    struct sim_script script = plain;
+
+    script.steps = 20;
+    script.step_timeout_ms = LONG_MS;
+    sim_start(sim, &script);
+    sim_elapse_ms(sim, after_ms);
+    for (uint32_t node = 0; node < 2 && ends; node++) {
+        sim_break(sim, node, 2, LONG_MS * 3 / 4);
+        sim_break(sim, 2, node, LONG_MS * 3 / 4);
+    }
+    if (!ends) {
+        sim_vanish(sim, 2);
+    }
+    sim_elapse_ms(sim, LONG_MS * 2 / 3);
+    expect_running(sim, "job", RANKS / 2);
+    sim_elapse_ms(sim, LONG_MS / 2);
+    for (uint32_t rank = 0; rank < RANKS / 2; rank++) {
+        const struct sim_outcome *outcome = sim_outcome(sim, "job", rank);
+        assert_int_equal(outcome->state, ends ? SIM_DONE : SIM_FAILED);
+        if (!ends) {
+            assert_int_equal(outcome->code, SEQSYNC_ERR_PEER_LOST);
+            assert_int_equal(outcome->node, 2);
+        }
+    }
+    sim_free(sim);
+}
+
+static void a_silent_node_gets_the_step_timeout_and_is_then_named(void **state)
+{
+    (void)state;
+    for (uint32_t after_ms = 100; after_ms < 130; after_ms += 7) {
+        outage(after_ms, true);
+        outage(after_ms, false);
+    }
+}
+
 /* Rank @asker asks for a long join timeout; the last rank starts just before it ends, or never. */
 static void start_late(uint32_t asker, uint16_t first_node, bool comes)
 {
@@ -219,6 +259,7 @@ int main(void)
         cmocka_unit_test(the_longest_join_timeout_holds_for_earlier_and_later_ranks),
         cmocka_unit_test(a_default_is_cut_to_the_limit_and_never_lowers),
         cmocka_unit_test(a_timeout_above_the_limit_is_refused),
+        cmocka_unit_test(a_silent_node_gets_the_step_timeout_and_is_then_named),
         cmocka_unit_test(a_job_outlasts_the_suspension_of_its_workers_at_any_instant),
         cmocka_unit_test(a_deadline_goes_on_after_a_suspension),
     };

@@ -524,6 +524,7 @@ static void node_open(struct sim *sim, uint32_t index)
                                          .step_timeout_ns = SIM_STEP_MS * SIM_MS,
                                          .job_timeout_max_ns = SIM_JOB_MAX_MS * SIM_MS,
                                          .peer_silence_ns = rarely * SIM_SILENCE_MS * SIM_MS,
+                                         .outage_ns = sim->outage_ms * SIM_MS,
                                          .ping_interval_ns = rarely * SIM_PING_MS * SIM_MS,
                                          .direct_nodes = sim->direct_nodes};
     static const struct control_log_ops ops = {log_send, log_committed};
@@ -571,7 +572,8 @@ struct sim *sim_new(uint64_t seed, uint32_t nodes)
     return sim_new_direct(seed, nodes, 0);
 }
 
-struct sim *sim_new_direct(uint64_t seed, uint32_t nodes, uint32_t direct_nodes)
+static struct sim *sim_make(uint64_t seed, uint32_t nodes, uint32_t direct_nodes,
+                            uint32_t outage_ms)
 {
     struct sim *sim = calloc(1, sizeof(*sim));
 
@@ -581,6 +583,7 @@ struct sim *sim_new_direct(uint64_t seed, uint32_t nodes, uint32_t direct_nodes)
     sim->random = seed;
     sim->node_count = nodes;
     sim->direct_nodes = direct_nodes;
+    sim->outage_ms = outage_ms;
     sim->latency_us = 2000;
     for (uint32_t i = 0; i < nodes; i++) {
         node_open(sim, i);
@@ -595,6 +598,16 @@ struct sim *sim_new_direct(uint64_t seed, uint32_t nodes, uint32_t direct_nodes)
         }
     }
     return sim;
+}
+
+struct sim *sim_new_direct(uint64_t seed, uint32_t nodes, uint32_t direct_nodes)
+{
+    return sim_make(seed, nodes, direct_nodes, 0);
+}
+
+struct sim *sim_new_patient(uint64_t seed, uint32_t nodes, uint32_t outage_ms)
+{
+    return sim_make(seed, nodes, 0, outage_ms);
 }
 
 void sim_free(struct sim *sim)

@@ -130,6 +130,8 @@ struct sim;
 struct sim *sim_new(uint64_t seed, uint32_t nodes);
 /* Likewise; jobs on more than @direct_nodes sum their buckets in teams. 0 = the built-in number. */
 struct sim *sim_new_direct(uint64_t seed, uint32_t nodes, uint32_t direct_nodes);
+/* Likewise; jobs wait at least @outage_ms for a silent node. */
+struct sim *sim_new_patient(uint64_t seed, uint32_t nodes, uint32_t outage_ms);
 
 /* Fails the test if an invariant was violated. */
 void sim_free(struct sim *sim);

@@ -241,6 +241,7 @@ struct sim {
     uint64_t order;
     uint32_t node_count;
     uint32_t direct_nodes;
+    uint32_t outage_ms;
     bool connecting; /* all at once: nothing is noted */
     uint32_t latency_us;
     uint32_t transfer_lag_us;

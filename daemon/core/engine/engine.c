@@ -654,13 +654,29 @@ static void on_answer(struct engine *engine, const struct event *event)
 
 /* ---- time ---- */
 
+/* How long to wait for a silent @node: as long as a job that needs it would for a late rank. */
+static uint64_t outage_limit_ns(const struct engine *engine, uint32_t node)
+{
+    uint64_t limit_ns = 0;
+
+    for (uint32_t i = 0; i < engine->slots && engine->config.outage_ns != 0; i++) {
+        const struct engine_job *job = engine->jobs[i];
+        if (outlasts_silence(engine, job, node)) {
+            limit_ns = limit_ns > engine->config.outage_ns ? limit_ns : engine->config.outage_ns;
+            limit_ns = limit_ns > job->step_timeout_ns ? limit_ns : job->step_timeout_ns;
+        }
+    }
+    return limit_ns;
+}
+
 static void on_peer_silent(struct engine *engine, uint32_t node)
 {
     const uint64_t silent_ns = engine->now_ns - engine->liveness.peers[node].heard_ns;
-    const bool awaited = silent_ns < engine->config.outage_ns && engine_needs(engine, node);
+    const uint64_t limit_ns = outage_limit_ns(engine, node);
+    const bool awaited = silent_ns < limit_ns;
 
     if (awaited) {
-        liveness_await(&engine->liveness, node, engine->config.outage_ns);
+        liveness_await(&engine->liveness, node, limit_ns);
     }
     on_peer_lost(engine, node);
     if (!awaited) {

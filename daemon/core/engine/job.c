@@ -570,11 +570,30 @@ void engine_job_peer_lost(struct engine *engine, struct engine_job *job, uint32_
 
 /* ---- ends ---- */
 
+/* Fills @ret if @job waits for a silent node. */
+static bool blame_silent_node(const struct engine *engine, const struct engine_job *job,
+                              struct job_end *ret)
+{
+    for (uint32_t node = 0; node < engine->config.node_count; node++) {
+        const struct liveness_peer *peer = &engine->liveness.peers[node];
+        if (peer->awaited_ns != 0 && rank_set_has(&job->nodes, node)) {
+            fail_peer_lost(ret, &job->roster, node, "it was silent until the step timeout");
+            return true;
+        }
+    }
+    return false;
+}
+
 void engine_job_fail(struct engine *engine, struct engine_job *job, const struct job_end *end)
 {
+    struct job_end silence;
+
     if (!engine_job_is_live(job)) {
         engine_drop(engine, "a second failure of a job");
         return;
+    }
+    if (end->code == SEQSYNC_ERR_TIMEOUT && blame_silent_node(engine, job, &silence)) {
+        end = &silence;
     }
     if (end->progress != 0 && engine_conducts(engine)) {
         conduct_suspect(engine, job, end);

@@ -73,7 +73,7 @@ struct engine_config {
     uint64_t step_timeout_ns;      /* of a gather, and from STEP_START to the agreed commit */
     uint64_t job_timeout_max_ns;   /* these two are defaults, which a job may raise to this */
     uint64_t peer_silence_ns;      /* a peer not heard for so long is lost */
-    uint64_t outage_ns;            /* jobs that are not elastic wait so long for it; or 0 */
+    uint64_t outage_ns;            /* jobs that are not elastic wait at least so long; or 0 */
     uint64_t ping_interval_ns;
     uint32_t direct_nodes; /* the conductor's holds: jobs and groups on more nodes exchange in
                               teams (teams.h); 0 = TEAMS_DIRECT_DEFAULT */
