@@ -20,7 +20,7 @@ class RankReport(_c.Report):
     """Holds the figures of this rank. Its lists are cut to the size that a report has room for."""
 
     def __init__(self) -> None:
-        host = socket.gethostname().encode("ascii", "replace")[: _c.Report.host.size - 1]
+        host = socket.gethostname().encode("unicode_escape")[: _c.Report.host.size - 1]
         super().__init__(size=ctypes.sizeof(self), host=host)
 
     def set_jobs(self, names: Sequence[bytes]) -> None:

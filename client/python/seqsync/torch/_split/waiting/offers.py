@@ -101,7 +101,9 @@ class _Offers:
         self._accepted: deque[str] = deque(maxlen=_REMEMBERED)
         self._posted: object = None
         self._lock = threading.RLock()  # it is held for one write to the store
-        self._stopped = threading.Event()
+        self._is_stopped = False
+        self._wake = threading.Event()  # has the thread post at once
+        self._has_posted = threading.Event()
         self._thread: threading.Thread | None = None
 
     def after_fork(self) -> None:
@@ -133,11 +135,16 @@ class _Offers:
         return original(group, *args, **kwargs)
 
     def _note_end(self, group: object) -> None:
-        """Tells the others if the default `group` ends, after which this rank comes to no call."""
-        if self._can_offer and group is not None and group is dist.group.WORLD:
+        """Tells the others if the default `group` ends, after which this rank comes to no call.
+
+        The thread does that, since a store whose host is lost blocks until TCP gives up.
+        """
+        is_running = self._can_offer and self._thread and not self._is_stopped
+        if is_running and group is not None and group is dist.group.WORLD:
             self._starts += 1
-            with contextlib.suppress(RuntimeError):  # the store's process may have ended first
-                self._post()
+            self._has_posted.clear()
+            self._wake.set()
+            self._has_posted.wait(WAIT_SECONDS)
 
     # Offering
 
@@ -315,7 +322,14 @@ class _Offers:
     def _run(self) -> None:
         """Posts a state once it has lasted. A rank that has gone on alone must soon wait."""
         previous = None
-        while self._can_offer and not self._stopped.wait(_POST_SECONDS):
+        while self._can_offer and not self._is_stopped:
+            if self._wake.wait(_POST_SECONDS):
+                self._wake.clear()
+                with contextlib.suppress(RuntimeError, ValueError):  # the store has ended first
+                    if not self._is_stopped:
+                        self._post()
+                self._has_posted.set()
+                continue
             phases.outside_pass.wait(_POST_SECONDS_IN_PASS)  # in which no rank of its group offers
             with contextlib.suppress(RuntimeError, ValueError):  # the script has ended its group
                 state = self._state()
@@ -328,13 +342,15 @@ class _Offers:
                     except dist.DistError:
                         self._can_offer = False
                 previous = state
+        self._has_posted.set()
 
     def stop(self) -> None:
         """Ends the thread, which would abort the process if it were inside PyTorch at the exit."""
-        self._stopped.set()
+        self._note_end(dist.group.WORLD)
+        self._is_stopped = True
+        self._wake.set()
         if self._thread:
             self._thread.join(WAIT_SECONDS)
-            self._note_end(dist.group.WORLD)
 
 
 def places_ahead(waits: Sequence[Wait], progress: dict[str, int]) -> list[Place]:
