@@ -173,7 +173,7 @@ static bool mask_blocks_ok(struct check *check, const struct seqsync_mask_shape 
         return false;
     }
     /* Blocks of one token are cut by a band, and count for nothing. */
-    check->blocks += shape->block_tokens > 1 ? tokens / shape->block_tokens + 1 : 0;
+    check->blocks += shape->block_tokens > 1 ? (tokens - 1) / shape->block_tokens + 1 : 0;
     return total_within(check, "block_tokens", shape->block_tokens, "blocks", check->blocks,
                         SEQSYNC_BLOCKS_MAX);
 }

@@ -4,7 +4,7 @@ add_library(seqsync SHARED ${sources} ${CMAKE_SOURCE_DIR}/proto/status.c)
 target_include_directories(seqsync PUBLIC $<BUILD_INTERFACE:${CMAKE_SOURCE_DIR}/include>
     PRIVATE ${CMAKE_SOURCE_DIR})
 # The wire code is linked in whole and kept to ourselves; what a worker loads because of us is protobuf-c alone.
-target_link_libraries(seqsync PRIVATE seqsync_flags seqsync_proto PkgConfig::XXHASH)
+target_link_libraries(seqsync PRIVATE seqsync_flags seqsync_proto seqsync_text_file PkgConfig::XXHASH)
 # The map exports what the headers declare; everything else stays hidden.
 target_compile_options(seqsync PRIVATE -fvisibility=default)
 target_link_options(seqsync PRIVATE -Wl,--version-script=${CMAKE_CURRENT_SOURCE_DIR}/libseqsync.map

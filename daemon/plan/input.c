@@ -87,7 +87,7 @@ static const char *check_shape(const struct seqsync_batch *batch,
         if (shape->mask == SEQSYNC_MASK_SPATIAL && shape->prefix_tokens != 0) {
             return "prefix_tokens without a mask of blocks must be 0";
         }
-        uses->blocks += shape->block_tokens > 1 ? tokens / shape->block_tokens + 1 : 0;
+        uses->blocks += shape->block_tokens > 1 ? (tokens - 1) / shape->block_tokens + 1 : 0;
         return NULL;
     case SEQSYNC_MASK_RECTANGLES:
         if (!is_within || shape->rectangle_count < 1 ||
