@@ -180,7 +180,8 @@ static int ask_check(struct ask *ask, const char *endpoint, zmq_msg_t *message, 
         error_set(error, EX_PROTOCOL, "VERSION", "the daemon at %s speaks another protocol",
                   ask_place(endpoint).text);
         error_cause(error, "it speaks %u, seqctl %d", answer->protocol, WIRE_PROTOCOL);
-        return error_hint(error, "the seqctl that was installed with that daemon");
+        return error_hint(error, "after an upgrade, systemctl restart seqsyncd; otherwise the "
+                                 "seqctl that was installed with that daemon");
     }
     if (answer->error && answer->error->code != SEQSYNC_OK) {
         return ask_refused(error, answer->error);

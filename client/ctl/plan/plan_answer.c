@@ -219,8 +219,8 @@ static void print_traffic(const struct plan_work *work, const struct ctl *ctl)
 static int answer_json(const struct plan_work *work, const struct ctl *ctl, struct error *error)
 {
     json_t *root = json_pack(
-        "{s:s, s:f, s:f, s:f, s:f, s:f, s:I, s:I, s:b, s:f, s:s, s:s?, s:o, s:o, s:o}", "schema",
-        "seqctl.plan/1", "imbalance", work->made.cost.imbalance, "token_imbalance",
+        "{s:s, s:f, s:f, s:f, s:f, s:f, s:I, s:I, s:b, s:f, s:s, s:s?, s:o, s:o, s:o, s:o}",
+        "schema", "seqctl.plan/1", "imbalance", work->made.cost.imbalance, "token_imbalance",
         work->made.cost.token_imbalance, "remote_kv_ratio", work->made.cost.remote_kv_ratio,
         "predicted_step_seconds", work->made.cost.step_seconds, "lower_bound_seconds",
         work->made.cost.lower_bound_seconds, "lower_bound_traffic_bytes",
@@ -228,7 +228,8 @@ static int answer_json(const struct plan_work *work, const struct ctl *ctl, stru
         (json_int_t)bound_memory(&work->input), "keys_apart", work->made.is_apart,
         "plan_microseconds", work->made.microseconds, "strategy",
         work->strategies[plan_chosen(work)].name, "note", explain_choice(work), "strategies",
-        strategies_json(work), "between_nodes", traffic_json(work), "per_rank", ranks_json(work));
+        strategies_json(work), "between_nodes", traffic_json(work), "per_rank", ranks_json(work),
+        "assumed_flops", work->known.has_flops ? json_null() : json_real(PLAN_ASSUMED_FLOPS));
 
     return show_json(ctl, root, error);
 }
@@ -334,6 +335,12 @@ static int answer_text(const struct plan_work *work, const struct ctl *ctl, stru
             text_seconds(step, sizeof(step), work->made.cost.step_seconds),
             text_seconds(bound, sizeof(bound), work->made.cost.lower_bound_seconds),
             work->made.microseconds * 1e-3);
+    if (!work->known.has_flops) {
+        fprintf(ctl->out,
+                "the times assume %g GFLOP/s for a rank, as on a CPU; for GPUs, add \"flops\" to "
+                "the file of --model\n",
+                PLAN_ASSUMED_FLOPS / 1e9);
+    }
     print_traffic(work, ctl);
     status = print_strategies(work, ctl, error);
     const char *note = explain_choice(work);

@@ -4,6 +4,8 @@
 
 #include "client/ctl/plan/plan_batch.h"
 
+#define PLAN_ASSUMED_FLOPS 50e9 /* of a rank, unless the model has a speed */
+
 struct plan_known {
     struct plan_model model;
     double *bandwidths; /* those of the model, NULL if links are alike */
@@ -13,6 +15,7 @@ struct plan_known {
     uint32_t speeds[SEQSYNC_RANKS_MAX]; /* of ranks; those given are used in turn */
     int64_t memory_bytes[SEQSYNC_RANKS_MAX];
     bool has_model;
+    bool has_flops;
     bool has_speeds;
     bool has_memory;
 };

@@ -1,5 +1,6 @@
 #include "client/ctl/plan/plan_model.h"
 
+#include "client/ctl/plan/plan_config.h"
 #include "client/ctl/plan/plan_mask.h"
 #include "daemon/plan/cost/cost.h"
 
@@ -47,7 +48,7 @@ const struct plan_key plan_model_keys[KEYS + 1] = {
     [SWITCHES] = {"switches", NULL},
     [LINKS] = {"links", NULL},
     [TRANSIENT] = {"transient", NULL},
-    [HIDDEN_SIZE] = {"hidden_size n_embd d_model", NULL},
+    [HIDDEN_SIZE] = {"hidden_size n_embd d_model dim", NULL},
     [DTYPE] = {"dtype torch_dtype", NULL},
     [SINGLE_LAYERS] = {"num_single_layers", NULL},
     [MULTI_QUERY] = {"multi_query", NULL},
@@ -197,13 +198,14 @@ static void read_costs(struct plan_known *ret, struct plan_reader *reader,
     struct plan_model *model = &ret->model;
     /* A pair costs 4 operations an element of a head, and 3.5 times that with the backward pass. */
     const double operations = 3.5 * 4 * model->heads * model->head_dim;
-    const double flops = plan_number(reader, fields[FLOPS], 50e9);
+    const double flops = plan_number(reader, fields[FLOPS], PLAN_ASSUMED_FLOPS);
 
     if (flops <= 0) {
         plan_refuse(reader, "its flops are not positive");
         return;
     }
     model->pair_seconds = plan_number(reader, fields[PAIR_SECONDS], operations / flops);
+    ret->has_flops = fields[FLOPS].value || fields[PAIR_SECONDS].value;
     model->bandwidth = plan_number(reader, fields[BANDWIDTH], 0);
     model->latency = plan_number(reader, fields[LATENCY], 0);
     model->switches = (uint32_t)plan_count(reader, fields[SWITCHES], 0, 0);
@@ -211,34 +213,16 @@ static void read_costs(struct plan_known *ret, struct plan_reader *reader,
     ret->token_work = plan_count(reader, fields[TOKEN_WORK], 0, 0);
 }
 
-static bool has(const json_t *object, const char *key)
-{
-    const json_t *value = json_object_get(object, key);
-
-    return value && !json_is_null(value) && !json_is_false(value);
-}
-
 static bool is_hugging_face(const json_t *root)
 {
-    return has(root, "model_type") || has(root, "_class_name") || has(root, "text_config") ||
-           has(root, "num_hidden_layers") || has(root, "num_attention_heads");
+    return plan_config_has(root, "model_type") || plan_config_has(root, "_class_name") ||
+           plan_config_has(root, "text_config") || plan_config_has(root, "num_hidden_layers") ||
+           plan_config_has(root, "num_attention_heads");
 }
 
-/* Refuses configurations whose shape the keys above would get wrong. transformers leaves out values
- * that equal a model's defaults, which are not ours. */
-static void check_hugging_face(struct plan_reader *reader, const json_t *root,
-                               const struct plan_field *fields)
+/* transformers leaves out values that equal a model's defaults, which are not ours. */
+static void check_hugging_face(struct plan_reader *reader, const struct plan_field *fields)
 {
-    static const char *const unsupported[] = {"is_encoder_decoder", "kv_lora_rank", "attn_config"};
-
-    for (size_t i = 0; i < sizeof(unsupported) / sizeof(unsupported[0]); i++) {
-        if (has(root, unsupported[i])) {
-            plan_refuse(reader,
-                        "a Hugging Face configuration with \"%s\" is not supported: write a file "
-                        "with \"layers\", \"heads\", \"heads_kv\" and \"head_dim\"",
-                        unsupported[i]);
-        }
-    }
     if (!fields[LAYERS].value || !fields[HEADS].value ||
         !(fields[HEAD_DIM].value || fields[HIDDEN_SIZE].value)) {
         plan_refuse(reader, "a Hugging Face configuration needs \"num_hidden_layers\", "
@@ -246,27 +230,22 @@ static void check_hugging_face(struct plan_reader *reader, const json_t *root,
     }
 }
 
-/* The key by which a Hugging Face configuration has sliding-window or recurrent layers, or NULL. */
-static const char *key_of_other_layers(const json_t *root)
+/* Reads "masks", or else makes that list from the @layers of a configuration. */
+static void read_windows(struct plan_known *ret, struct plan_reader *reader, const json_t *list,
+                         struct plan_config layers, struct plan_batch *batch)
 {
-    static const char *const hybrids[] = {"attention_types", "attn_layer_period", "block_types",
-                                          "mamba_d_state", "state_size"};
-    const json_t *types = json_object_get(root, "layer_types");
-
-    for (size_t i = 0; i < json_array_size(types); i++) {
-        const char *type = json_string_value(json_array_get(types, i));
-        if (!type || !plan_name_is(type, "full_attention attention")) {
-            return "layer_types";
-        }
+    if (layers.sliding == 0) {
+        read_masks(ret, reader, list, batch);
+        return;
     }
-    for (size_t i = 0; i < sizeof(hybrids) / sizeof(hybrids[0]); i++) {
-        if (has(root, hybrids[i])) {
-            return hybrids[i];
-        }
+    json_t *made = json_pack("[{s:i, s:o}]", "layers", (int)layers.sliding, "mask",
+                             json_sprintf("window:%lld", (long long)layers.window));
+    if (made) {
+        read_masks(ret, reader, made, batch);
+    } else {
+        plan_refuse(reader, "out of memory for its windows");
     }
-    const bool has_window = !json_is_array(types) && has(root, "sliding_window") &&
-                            !json_is_false(json_object_get(root, "use_sliding_window"));
-    return has_window ? "sliding_window" : NULL;
+    json_decref(made);
 }
 
 static void read_model(struct plan_known *ret, struct plan_reader *reader, json_t *root,
@@ -289,12 +268,15 @@ static void read_model(struct plan_known *ret, struct plan_reader *reader, json_
     /* A configuration has many keys about layers and masks that are no misspellings. */
     plan_keys_check_spelling(reader, root, plan_model_keys, fields,
                              PLAN_KEY(PLAN_MODEL_KEYS) - PLAN_KEY(is_config ? TOKEN_WORK : LAYERS));
-    if (is_config) {
-        check_hugging_face(reader, root, fields);
-    }
+    struct plan_config layers = {};
     read_shape(&ret->model, reader, root, fields);
+    if (is_config) {
+        check_hugging_face(reader, fields);
+        layers = plan_config_read(reader, root, model->layers, fields[MASKS].name != NULL);
+        ret->model.layers = layers.attention;
+    }
     read_costs(ret, reader, fields);
-    read_masks(ret, reader, fields[MASKS].value, batch);
+    read_windows(ret, reader, fields[MASKS].value, layers, batch);
     if (fields[LINKS].value) {
         read_links(ret, reader, fields[LINKS].value, plan_node_count(ctl));
     }
@@ -317,12 +299,9 @@ static void read_model(struct plan_known *ret, struct plan_reader *reader, json_
                "Hugging Face's other keys are ignored, and the batch or --mask sets the mask",
                reader->path, model->layers, model->heads, model->heads_kv, model->head_dim,
                model->element_bytes);
-    const char *key = key_of_other_layers(root);
-    if (key && !fields[MASKS].name) {
-        error_note(ctl, "warning",
-                   "%s: \"%s\" is not applied, so every layer is planned as attention with the "
-                   "batch's mask; describe sliding-window layers with \"masks\"",
-                   reader->path, key);
+    if (layers.sliding > 0) {
+        error_note(ctl, "note", "%s: %u of these layers have the mask window:%lld", reader->path,
+                   layers.sliding, (long long)layers.window);
     }
 }
 

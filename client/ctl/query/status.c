@@ -141,6 +141,13 @@ int status_run(struct ctl *ctl, struct error *error)
         return exit_status;
     }
     exit_status = ask_daemon(&ask, ctl, SEQSYNC__ADMIN__QUESTION__QUESTION_STATUS, NULL, error);
+    if (exit_status != EX_OK && ctl->local && strcmp(error->code, "VERSION") == 0) {
+        /* The daemon has answered. A failed probe would restart it, and end its jobs. */
+        error_note(ctl, "note", "%s: %s", error->message, error->cause);
+        *error = (struct error){.exit_status = EX_OK};
+        ask_deinit(&ask);
+        return EX_OK;
+    }
     if (exit_status == EX_OK && !ask.answer->status) {
         exit_status = error_set(error, EX_PROTOCOL, "PROTOCOL", "the answer holds no status");
     }

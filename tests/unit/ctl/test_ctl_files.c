@@ -209,6 +209,23 @@ static void pixels_taken_as_tokens_draw_warnings(void **state)
     assert_string_equal(printed, "0\n1\n");
 }
 
+#define FOUR_LAYERS "{\"num_hidden_layers\":4,\"num_attention_heads\":8,\"head_dim\":64,"
+
+static void the_assumed_speed_is_named(void **state)
+{
+    (void)state;
+    ctl.plan.ranks = 2;
+    write_file("batch", "{\"tokens\":512}");
+    assert_int_equal(plan_run(&ctl, &error), EX_OK);
+    assert_has(printed, "the times assume 50 GFLOP/s");
+}
+
+static void the_most_blocks_are_accepted(void **state)
+{
+    (void)state;
+    read_batch("{\"tokens\":8388608,\"mask\":\"blocks:2\"}", EX_OK);
+}
+
 static void model_files_and_hugging_face_configurations_are_read(void **state)
 {
     /* The file; its layers, heads, heads_kv, head_dim and element_bytes; the note. */
@@ -226,11 +243,22 @@ static void model_files_and_hugging_face_configurations_are_read(void **state)
          "4096,\"dtype\":null}}",
          "32 32 8 128 2", "layers 32"},
         {"{\"num_hidden_layers\":32,\"num_attention_heads\":32,\"num_key_value_heads\":8,\"hidden_"
-         "size\":4096,\"sliding_window\":4096}",
-         "32 32 8 128 4", "\"sliding_window\" is not applied"},
-        {"{\"num_hidden_layers\":32,\"num_attention_heads\":32,\"num_key_value_heads\":8,\"hidden_"
-         "size\":4096,\"mamba_d_state\":16}",
-         "32 32 8 128 4", "\"mamba_d_state\" is not applied"},
+         "size\":4096,\"sliding_window\":4096,\"model_type\":\"mistral\"}",
+         "32 32 8 128 4", "32 of these layers have the mask window:4096"},
+        {FOUR_LAYERS "\"sliding_window\":128,\"layer_types\":[\"sliding_attention\",\"mamba\","
+                     "\"sliding_attention\",\"full_attention\"]}",
+         "3 8 8 64 4", "2 of these layers have the mask window:128"},
+        {FOUR_LAYERS "\"sliding_window\":128,\"use_sliding_window\":false}", "4 8 8 64 4", "layers 4"},
+        {FOUR_LAYERS "\"sliding_window\":128,\"masks\":[]}", "4 8 8 64 4", "layers 4"},
+        {FOUR_LAYERS "\"hybrid_override_pattern\":\"M-M*\",\"mamba_num_heads\":2}", "1 8 8 64 4",
+         ""},
+        {FOUR_LAYERS "\"layers_block_type\":[\"mamba\",\"moe\",\"mlp\",\"attention\"]}",
+         "1 8 8 64 4", "layers 1"},
+        {FOUR_LAYERS "\"full_attention_interval\":2}", "2 8 8 64 4", "layers 2"},
+        {"{\"_class_name\":\"WanModel\",\"dim\":1536,\"ffn_dim\":8960,\"in_dim\":16,\"num_heads\":"
+         "12,"
+         "\"num_layers\":30}",
+         "30 12 12 128 4", "layers 30"},
         {"{\"model_type\":\"gpt_bigcode\",\"n_layer\":2,\"n_head\":4,\"n_embd\":128,\"multi_"
          "query\":true}",
          "2 4 1 32 4", "layers 2"},
@@ -272,6 +300,15 @@ static void an_ambiguous_model_is_refused_with_the_cause(void **state)
         {"{\"num_hidden_layers\":32,\"num_attention_heads\":32,\"num_key_value_heads\":8,\"hidden_"
          "size\":4096,\"kv_lora_rank\":512}",
          "\"kv_lora_rank\" is not supported"},
+        {FOUR_LAYERS "\"mamba_d_state\":16}", "\"mamba_d_state\" is not supported"},
+        {FOUR_LAYERS "\"attention_chunk_size\":8192}", "\"attention_chunk_size\" is not supported"},
+        {FOUR_LAYERS "\"sparse_attention_config\":{}}", "\"sparse_attention_config\" is not"},
+        {FOUR_LAYERS "\"block_configs\":[]}", "\"block_configs\" is not supported"},
+        {FOUR_LAYERS "\"sliding_window\":128}", "does not say which layers"},
+        {FOUR_LAYERS "\"layer_types\":[\"mamba\"]}", "a list of its 4 layers"},
+        {FOUR_LAYERS "\"layer_types\":[\"moe\",\"moe\",\"new\",\"attention\"]}",
+         "the kind \"new\""},
+        {FOUR_LAYERS "\"hybrid_override_pattern\":\"M-M-\"}", "no attention layer"},
     };
 
     (void)state;
@@ -324,6 +361,8 @@ int main(void)
         TEST(csv_cells_hold_text_counts_and_rectangles),
         TEST(compression_turns_pixels_into_tokens),
         TEST(pixels_taken_as_tokens_draw_warnings),
+        TEST(the_assumed_speed_is_named),
+        TEST(the_most_blocks_are_accepted),
         TEST(model_files_and_hugging_face_configurations_are_read),
         TEST(an_ambiguous_model_is_refused_with_the_cause),
         TEST(notes_errors_and_json_escape_control_characters),

@@ -394,6 +394,10 @@ static void malformed_and_foreign_answers_are_errors_of_their_own(void **state)
     assert_int_equal(show_answered(f, ANSWER_PROTOCOL, "ok", status_run), EX_PROTOCOL);
     assert_string_equal(f->error.code, "VERSION");
     assert_int_equal(show_answered(f, ANSWER_EMPTY, "ok", status_run), EX_PROTOCOL);
+    f->ctl.quiet = true;
+    f->ctl.local = true; /* A liveness probe passes between an upgrade and the restart. */
+    assert_int_equal(show_answered(f, ANSWER_PROTOCOL, "ok", status_run), EX_OK);
+    assert_int_equal(show_answered(f, ANSWER_GARBAGE, "ok", status_run), EX_PROTOCOL);
     f->ctl.words = job_word;
     f->ctl.word_count = 1;
     assert_int_equal(show_answered(f, ANSWER_EMPTY, "ok", shards_run), EX_PROTOCOL);
