@@ -1,6 +1,7 @@
 """The daemon sums DDP's gradients in host memory, and Gloo does where the daemon cannot."""
 
 import copy
+import ctypes
 import os
 import pickle
 import signal
@@ -23,6 +24,8 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 import seqsync
 from seqsync import _run_job
 from seqsync._holds import gate
+from seqsync._session import Session
+from seqsync.torch._split.backward import sum_queue
 from seqsync.torch._transport import daemon_sum
 
 pytestmark = pytest.mark.slow
@@ -170,7 +173,25 @@ def test_unequal_or_wrong_values(launch, values, wrapper):
 def test_a_small_quota_is_left_to_the_turns(launch, monkeypatch):
     monkeypatch.setenv("SEQSYNC_ARENA_LIMIT", "24M")  # in which one of the ranks finds room
     _, line = check_sums(launch, {usual: 0})
-    assert "has Gloo sum the gradients from now on" in line
+    assert "is short of shared memory" in line
+
+
+@thorough
+def test_the_daemons_sum_again_once_the_quota_has_room(launch, monkeypatch):
+    monkeypatch.setenv("SEQSYNC_ARENA_LIMIT", "128M")
+
+    def main():
+        other = Session("other")
+        if dist.get_rank() == 0:
+            other.call("buffer_create", other, 104 << 20, ctypes.byref(ctypes.c_void_p()))
+        dist.barrier()
+        with mock.patch.object(sum_queue, "_FIRST_PAUSE_SECONDS", 0.1):
+            _, summed = compare_sums([usual])
+        assert summed == [0]
+        other.close()
+        until(lambda: summed_share(torch.float32) == 1, "the daemon to sum again")
+
+    launch(main)
 
 
 @prerelease
@@ -211,9 +232,9 @@ def test_gloo_completes_a_sum_whose_job_fails(launch):
 
 
 @thorough
-@pytest.mark.parametrize("last_call", [("collective_wait", 10), ("all_gather", 2)])
+@pytest.mark.parametrize("last_call", [("collective_wait", 10), ("collective_wait", 11)])
 def test_a_job_fails_when_one_rank_has_all_sums(launch, last_call):
-    """Rank 1 misses the last chunk, or the end of the meeting from which rank 0 goes on."""
+    """Rank 1 misses the last chunk, or the end of the barrier from which rank 0 goes on."""
 
     def main():
         compare_sums([usual])
@@ -267,7 +288,7 @@ def test_a_sum_survives_the_crash_of_a_daemon(launch, tmp_path, node):
 
 ENDS_IN_A_SUM = """
 import os, torch
-from seqsync.torch._transport.daemon_sum import SharedBuffer
+from seqsync.torch._transport.daemon_sum import Pipeline
 
 torch.distributed.init_process_group("gloo")
 layers = (torch.nn.TransformerEncoderLayer(16, 2, 32, 0.0, batch_first=True) for _ in range(2))
@@ -275,7 +296,7 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
 for _ in range(2):
     model(torch.randn(1, 64, 16)).sum().backward()
 if torch.distributed.get_rank():
-    SharedBuffer.sum = lambda *_: os._exit(0)  # so that torchrun leaves the other rank alone
+    Pipeline.advance = lambda *_: os._exit(0)  # so that torchrun leaves the other rank alone
 try:
     model(torch.randn(1, 8, 16)).sum().backward()
 except RuntimeError:

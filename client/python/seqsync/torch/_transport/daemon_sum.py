@@ -1,32 +1,44 @@
-"""Has the daemon sum a tensor over all ranks, in chunks that pass through a small shared buffer.
+"""Has the daemon sum tensors over all ranks, in chunks that pass through a shared buffer.
 
 It uses the run's job, and so takes none from the turns. On one node, it has a large buffer only
 during a backward pass, and takes little shared memory from the next call. Between nodes, a chunk
-takes two round trips, so the chunks are larger and the buffer stays.
+takes two round trips. So many large chunks are in flight, also of several tensors, and the buffer
+stays.
+
+No wait here keeps the job's lock for long, since the run's thread needs it for its reports and
+votes. Those match no collective of a sum, which have their own tags.
 """
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
-import math
+import dataclasses
+import itertools
+import time
 from collections import deque
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from seqsync import _c, _run_job
+from seqsync import _c, _run_job, _waits
 from seqsync._session import Session
 from seqsync.errors import Error
 from seqsync.torch._plan.shapes import FLOATS, WIRE_FORMATS
+from seqsync.torch._transport.spikes import UsualSize
 
 _CHUNK_BYTES = 1 << 20
 _LINK_CHUNK_BYTES = 4 << 20
-_SPARE_CHUNKS = 16
 _CHUNKS_IN_FLIGHT = 3
-_SPIKE = 8  # times the largest value of the previous sum
+_LINK_CHUNKS_IN_FLIGHT = 12  # In int8, they fill 1 Gbit/s at a round trip of 50 ms.
+SUMS_MAX = 4  # in flight. With the chunks, their barriers reach SEQSYNC_COLLECTIVES_MAX.
+_SPARE_CHUNKS = 16
 _KEPT_BYTES = 64 << 10  # such a buffer costs more to create than to sum
+_SLEEP_MS = 5  # between two looks for a further tensor
+_YIELD_SECONDS = 1e-4  # for the run's thread to take the lock
+_TAG_OF_CHUNKS, _TAG_OF_BARRIERS = 1, 2
 
 
 class Residual:
@@ -34,17 +46,11 @@ class Residual:
 
     def __init__(self, length: int) -> None:
         self.values = torch.zeros(length, dtype=torch.float32, device="cpu")
-        self._peak = 0.0  # of the latest sums, in which a spike counts only in part
+        self._size = UsualSize()
 
     def drop_if_spike(self, total: Tensor) -> None:
-        """Follows a sum. The script may clip a spike or skip its step, but not its residual."""
-        least, most = total.aminmax()
-        peak = float(torch.maximum(-least, most))
-        limit = _SPIKE * self._peak
-        if not peak <= limit:  # or is NaN
+        if self._size.is_spike(total):
             self.values.zero_()
-        if math.isfinite(peak):
-            self._peak = min(peak, limit) if limit else peak
 
 
 class Codec(NamedTuple):
@@ -54,16 +60,69 @@ class Codec(NamedTuple):
     residual: Residual | None  # A node's first rank keeps it.
 
 
-def chunk_bytes() -> int:
+@dataclasses.dataclass
+class Sum:
+    """Stands for the sum of `x` in place. If the job fails, only the first `done` have changed."""
+
+    x: Tensor
+    codec: Codec | None
+    begun: int = 0  # elements
+    done: int = 0
+    is_confirmed: bool = False  # All ranks have all sums.
+
+    @property
+    def width(self) -> int:
+        """Returns the bytes of an element, or of its residual."""
+        return torch.float32.itemsize if self.codec else self.x.itemsize
+
+    @property
+    def chunk_length(self) -> int:
+        return _chunk_bytes() // self.width
+
+
+class Slots(NamedTuple):
+    """Describes a buffer with one slot for each chunk in flight. It is equal on all ranks."""
+
+    chunks: int = 0
+    nbytes: int = 0  # of one
+    has_residuals: bool = False
+
+    def with_room_for(self, total: Sum) -> Slots:
+        """Between nodes, that includes a second tensor of its size."""
+        chunks = -(-len(total.x) // total.chunk_length) * (2 if _run_job.spans_nodes() else 1)
+        nbytes = min(-(-len(total.x) * total.width // 64) * 64, _chunk_bytes())
+        return Slots(
+            max(self.chunks, min(chunks, _chunks_in_flight())),
+            max(self.nbytes, nbytes),
+            self.has_residuals or bool(total.codec and total.codec.name == "int8"),
+        )
+
+    @property
+    def size(self) -> int:
+        """Returns the bytes that this rank needs. The residuals follow all values."""
+        has_residuals = self.has_residuals and _run_job.is_first_on_node()
+        return self.chunks * self.nbytes * (1 + has_residuals)
+
+    @property
+    def size_with_spare(self) -> int:
+        """Returns what a first sum asks for, so that a run near its quota leaves that to its turns.
+
+        It also covers the memory in which the daemon receives the chunks of other nodes.
+        """
+        return max(_SPARE_CHUNKS * _chunk_bytes(), self.size + self.chunks * self.nbytes)
+
+
+def _chunk_bytes() -> int:
     return _LINK_CHUNK_BYTES if _run_job.spans_nodes() else _CHUNK_BYTES
 
 
-def spare_bytes() -> int:
-    """Returns what the first sum asks for, so that a run near its quota leaves that to its turns.
+def _chunks_in_flight() -> int:
+    return _LINK_CHUNKS_IN_FLIGHT if _run_job.spans_nodes() else _CHUNKS_IN_FLIGHT
 
-    It also covers the memory in which the daemon receives the chunks of other nodes.
-    """
-    return _SPARE_CHUNKS * chunk_bytes()
+
+def bytes_in_flight(x: Tensor) -> int:
+    """If any rank has all sums of `x`, no other lacks more than so many bytes of them."""
+    return min(x.nbytes, _chunks_in_flight() * _chunk_bytes())
 
 
 def can_take(x: Tensor) -> bool:
@@ -72,20 +131,34 @@ def can_take(x: Tensor) -> bool:
     return is_plain and x.dtype in FLOATS and x.stride() == (1,) and len(x) > 0
 
 
-def bytes_in_flight(x: Tensor) -> int:
-    return min(x.nbytes, _CHUNKS_IN_FLIGHT * chunk_bytes())
+class SharedBuffer:
+    """Is memory that the daemon reads and writes in place."""
 
+    def __init__(self) -> None:
+        self.job = 0  # with which the memory ends
+        self.address = 0
+        self._handle = ctypes.c_void_p()
+        self._size = 0
 
-def bytes_for(x: Tensor, codec: Codec | None) -> int:
-    """Returns the size of the buffer that a sum of `x` needs."""
-    return _residual_bytes(x, codec) + bytes_in_flight(x)
+    def reserve(self, job: int, size: int) -> None:
+        """Gets at least `size` bytes in the run's `job`, or raises `Error`."""
+        if self._size < size or self.job != job:
+            self.free()
+            with _run_job.borrowed(job) as session:
+                session.call("buffer_create", session, size, ctypes.byref(self._handle))
+                self.address = _c.function("buffer_data")(self._handle)
+            self.job = job
+            self._size = size
 
+    def free(self) -> None:
+        if self._size:
+            self._size = 0
+            with contextlib.suppress(Error), _run_job.borrowed(self.job):
+                _c.function("buffer_free")(self._handle)
 
-def _residual_bytes(x: Tensor, codec: Codec | None) -> int:
-    """The residuals of the chunks in flight come first in the buffer, which keeps them aligned."""
-    if not (codec and codec.residual):
-        return 0
-    return bytes_in_flight(x) // x.itemsize * codec.residual.values.itemsize
+    @property
+    def is_worth_freeing(self) -> bool:
+        return self._size > _KEPT_BYTES and not _run_job.spans_nodes()
 
 
 class _Copy(NamedTuple):
@@ -94,86 +167,111 @@ class _Copy(NamedTuple):
     size: int
 
 
-class SharedBuffer:
-    """Is memory that the daemon reads and writes in place."""
+class _Chunk(NamedTuple):
+    handle: ctypes.c_void_p
+    total: Sum
+    length: int
+    copies: list[_Copy]
 
-    _session: Session
 
-    def __init__(self) -> None:
-        self._handle = ctypes.c_void_p()
-        self._job = 0  # with which the memory ends
-        self._address = 0
-        self._size = 0
-        self._shortage: str | None = None  # the code with which it has ended a job in a sum
+class Pipeline:
+    """Runs sums in the order in which they are added, through a `buffer` with these `slots`.
 
-    def reserve(self, job: int, size: int) -> None:
-        """Gets at least `size` bytes in the run's `job`, or raises `Error`."""
-        if self._shortage:  # or each sum would end the reopened job
-            raise Error("a daemon has had no memory for an earlier sum", self._shortage)
-        if self._size < size or self._job != job:
-            self.free()
-            with _run_job.borrowed(job) as session:
-                session.call("buffer_create", session, size, ctypes.byref(self._handle))
-                self._address = _c.function("buffer_data")(self._handle)
-            self._session = session
-            self._job = job
-            self._size = size
+    A barrier follows each sum, beside the chunks of the next ones. It gives up after so many
+    `seconds` without progress.
+    """
 
-    def free(self) -> None:
-        if self._size:
-            self._size = 0
-            with contextlib.suppress(Error), _run_job.borrowed(self._job):
-                _c.function("buffer_free")(self._handle)
+    def __init__(self, buffer: SharedBuffer, slots: Slots, seconds: float) -> None:
+        self.job = buffer.job
+        self.slots = slots
+        self._addresses = itertools.cycle(
+            buffer.address + i * slots.nbytes for i in range(slots.chunks)
+        )
+        self._seconds = seconds
+        self._deadline = 0.0
+        self._waiting: deque[Sum] = deque()  # which have chunks that have not begun
+        self._chunks: deque[_Chunk] = deque()
+        self._barriers: deque[tuple[ctypes.c_void_p, Sum]] = deque()
+        self._seen = 0  # see `seqsync_collective_sleep`
 
-    def free_if_large(self) -> None:
-        if self._size > _KEPT_BYTES and not _run_job.spans_nodes():
-            self.free()
+    def add(self, total: Sum) -> None:
+        """Collective. At most `SUMS_MAX` may be unconfirmed."""
+        self._waiting.append(total)
+        self._deadline = _waits.running_time() + self._seconds
 
-    def sum(self, x: Tensor, codec: Codec | None) -> int:
-        """Sums `x` in place, and returns the number of elements that have their sums. Collective.
+    def advance(self) -> None:
+        """Does what is possible now, or else sleeps briefly. Raises `Error` if the job fails."""
+        with _run_job.borrowed(self.job) as session:
+            while self._waiting and len(self._chunks) < self.slots.chunks:
+                self._begin_chunk(session)
+            if self._end_barrier(session) or self._end_chunk(session):
+                self._deadline = _waits.running_time() + self._seconds
+                return
+            seen = self._seen
+            self._seen = session.query("collective_sleep", session, seen, _SLEEP_MS)
+            if self._seen != seen:
+                return
+            if _waits.running_time() > self._deadline:
+                session.fail(Error(f"a sum of gradients has taken {self._seconds:g} s", "TIMEOUT"))
+            session.call("collective_check", session)
+        time.sleep(_YIELD_SECONDS)
 
-        If the job fails, the elements behind those are unchanged. If any rank has all sums, no
-        other lacks more than `bytes_in_flight(x)`.
-        """
-        in_flight: deque[ctypes.c_void_p] = deque()
-        length = chunk_bytes() // x.itemsize
-        begun = done = 0  # in elements
-        try:
-            while done < len(x):
-                while begun < len(x) and len(in_flight) < _CHUNKS_IN_FLIGHT:
-                    in_flight.append(self._begin(x, codec, begun))
-                    begun += length
-                self._session.call("collective_wait", in_flight.popleft(), None)
-                for own, shared, size in self._copies(x, codec, done):
-                    ctypes.memmove(own, shared, size)
-                done = min(done + length, len(x))
-        except Error as error:
-            self._shortage = error.code if error.code in _c.SHORTAGES else None
-        return done
-
-    def _copies(self, x: Tensor, codec: Codec | None, first: int) -> list[_Copy]:
-        """Locates the chunk that begins with the element `first`, and then any residual of it."""
-        count = min(chunk_bytes() // x.itemsize, len(x) - first)
-        slot = first % (bytes_in_flight(x) // x.itemsize)
-        arrays = [(x, self._address + _residual_bytes(x, codec))]
+    def _begin_chunk(self, session: Session) -> None:
+        total = self._waiting[0]
+        codec = total.codec
+        length = min(total.chunk_length, len(total.x) - total.begun)
+        slot = next(self._addresses)
+        arrays = [(total.x, slot)]
         if codec and codec.residual:
-            arrays.append((codec.residual.values, self._address))
-        return [
-            _Copy(y.data_ptr() + first * y.itemsize, start + slot * y.itemsize, count * y.itemsize)
-            for y, start in arrays
+            arrays.append((codec.residual.values, slot + self.slots.chunks * self.slots.nbytes))
+        copies = [
+            _Copy(x.data_ptr() + total.begun * x.itemsize, address, length * x.itemsize)
+            for x, address in arrays
         ]
-
-    def _begin(self, x: Tensor, codec: Codec | None, first: int) -> ctypes.c_void_p:
-        copies = self._copies(x, codec, first)
         for own, shared, size in copies:
             ctypes.memmove(shared, own, size)
-        values = copies[0].shared
-        elements = copies[0].size // x.itemsize, FLOATS[x.dtype]
+
+        elements = length, FLOATS[total.x.dtype]
         if codec:
             residual = copies[1].shared if codec.residual else None
-            name, operands = "coded_sum", (values, residual, *elements, WIRE_FORMATS[codec.name])
+            name, operands = "coded_sum", (slot, residual, *elements, WIRE_FORMATS[codec.name])
         else:
-            name, operands = "all_reduce", (values, values, *elements, _c.SUM)
-        handle = ctypes.c_void_p()
-        self._session.call(f"{name}_begin", self._session, None, *operands, ctypes.byref(handle))
-        return handle
+            name, operands = "all_reduce", (slot, slot, *elements, _c.SUM)
+        with _beginning(session, _TAG_OF_CHUNKS) as handle:
+            session.call(f"{name}_begin", session, None, *operands, ctypes.byref(handle))
+        self._chunks.append(_Chunk(handle, total, length, copies))
+        total.begun += length
+        if total.begun == len(total.x):
+            self._waiting.popleft()
+
+    def _end_chunk(self, session: Session) -> bool:
+        if not (self._chunks and session.query("collective_test", self._chunks[0].handle)):
+            return False
+        handle, total, length, copies = self._chunks.popleft()
+        session.call("collective_wait", handle, None)
+        for own, shared, size in copies:
+            ctypes.memmove(own, shared, size)
+        total.done += length
+        if total.done == len(total.x):
+            with _beginning(session, _TAG_OF_BARRIERS) as handle:
+                session.call("barrier_begin", session, None, ctypes.byref(handle))
+            self._barriers.append((handle, total))
+        return True
+
+    def _end_barrier(self, session: Session) -> bool:
+        if not (self._barriers and session.query("collective_test", self._barriers[0][0])):
+            return False
+        handle, total = self._barriers.popleft()
+        session.call("collective_wait", handle, None)
+        total.is_confirmed = True
+        return True
+
+
+@contextlib.contextmanager
+def _beginning(session: Session, tag: int) -> Iterator[ctypes.c_void_p]:
+    """Gives this `tag` to the collective that the block begins, and yields a handle for that."""
+    session.call("collective_tag", session, tag)
+    try:
+        yield ctypes.c_void_p()
+    finally:
+        session.query("collective_tag", session, 0)

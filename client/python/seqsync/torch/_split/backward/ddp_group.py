@@ -57,7 +57,7 @@ class _ReducerGroup(dist.ProcessGroup):
         is_static = getattr(self._ddp(), "static_graph", False)
         is_sum = opts.reduceOp == dist.ReduceOp.SUM
         if self._run.has_started and is_sum and daemon_sum.can_take(bucket) and not is_static:
-            codec = "" if self.why_exact or bucket.dtype == torch.float64 else self._codec
+            codec = self._codec_for(bucket)
             return compat.work_of(self._queue.submit(bucket, self.original, codec))
         if bucket.is_sparse and _option_variables.asks_for_daemon_sums():
             self._run.report(
@@ -65,6 +65,15 @@ class _ReducerGroup(dist.ProcessGroup):
                 f"{SCRIPTS_GROUP} sums"
             )
         return self.original.allreduce(tensors, opts)
+
+    def _codec_for(self, bucket: Tensor) -> str:
+        if self._codec == "bf16" and bucket.itemsize == 2:
+            self._run.report(
+                f"ignores {_option_variables.DAEMON_SUMS}=bf16 for the gradients that have only 16 "
+                "bits, and sums those exactly"
+            )
+            return ""
+        return "" if self.why_exact or bucket.dtype == torch.float64 else self._codec
 
     @compat.uncompiled
     def broadcast(self, tensors: list[Tensor], opts: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Brings the parts of a GPU's buckets to host memory and back, for the thread that sums them.
+"""Brings the parts of a GPU's buckets to host memory, for the thread that sums them.
 
 The copies run on a stream of their own, so they overlap with the backward pass. Each blocks only
 that thread. A bucket is therefore complete when its future is, and DDP needs no event to wait for.
@@ -6,14 +6,16 @@ that thread. A bucket is therefore complete when its future is, and DDP needs no
 
 from __future__ import annotations
 
-import contextlib
 import functools
+import itertools
 from collections.abc import Iterator
 
 import torch
 from torch import Tensor
 
-PART_BYTES = 64 << 20  # between two parts of a large bucket, the run's thread can use its job
+from seqsync.torch._transport.daemon_sum import SUMS_MAX
+
+PART_BYTES = 32 << 20
 
 
 @functools.cache
@@ -22,11 +24,12 @@ def _stream_of(device: torch.device) -> torch.cuda.Stream:
 
 
 class HostCopies:
-    """Owns the pinned buffer. It leaves tensors in host memory alone."""
+    """Owns the pinned buffers. It leaves tensors in host memory alone."""
 
     @functools.cached_property
-    def _pinned(self) -> Tensor:
-        return torch.empty(PART_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True)
+    def _pinned(self) -> Iterator[Tensor]:
+        shape = SUMS_MAX, PART_BYTES
+        return itertools.cycle(torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=True))
 
     def wait_for(self, work: torch.distributed.Work, device: torch.device) -> None:
         """Sleeps until a collective has ended, and has this thread use its own stream from then."""
@@ -40,12 +43,8 @@ class HostCopies:
         event.record()
         event.synchronize()  # A copy would wait too, but spins.
 
-    @contextlib.contextmanager
-    def of(self, part: Tensor) -> Iterator[Tensor]:
-        """Yields `part` in host memory, and keeps the changes to it."""
+    def of(self, part: Tensor) -> Tensor:
+        """Returns `part` in host memory. The latest `SUMS_MAX` results are valid."""
         if part.is_cpu:
-            yield part
-            return
-        copy = self._pinned[: part.nbytes].view(part.dtype).copy_(part)
-        yield copy
-        part.copy_(copy)
+            return part
+        return next(self._pinned)[: part.nbytes].view(part.dtype).copy_(part)
