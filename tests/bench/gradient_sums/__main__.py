@@ -21,7 +21,7 @@ from pathlib import Path
 import psutil
 import torch
 from comparison import hosts
-from gradient_sums.held_out import loss
+from gradient_sums.held_out import errors, loss
 from gradient_sums.links import codecs, distant, hsdp
 from result_rows import (
     Target,
@@ -147,7 +147,8 @@ def memory(args):
 
 
 def main():
-    parts = {part.__name__: part for part in (node, link, distant, codecs, hsdp, loss, memory)}
+    functions = node, link, distant, codecs, hsdp, loss, errors, memory
+    parts = {part.__name__: part for part in functions}
     parser = argument_parser("gradient-sums", __doc__)
     parser.add_argument("--part", action="append", choices=parts)
     parser.add_argument("--rounds", type=at_least(1), default=3)

@@ -22,14 +22,19 @@ CONTENDERS = {GLOO: Contender("ddp", {}), HOOK: Contender("hook", {})} | {
     for name, ending in LOG_ENDINGS.items()
 }
 GIGABIT = 10**9
-ROUND_TRIP_S = 0.02
 WARM_UP = 3  # steps; DDP rebuilds its buckets in the second
 # The rate in bit/s, and the steps of a round. A step on the slow link takes up to 10 s.
 RATES = {"1 Gbit/s": (GIGABIT, 3), "100 Mbit/s": (GIGABIT // 10, 1)}
 # The hosts, and the ranks on each
 LAYOUTS = {"2 hosts": (2, 1), "2 hosts of 2 ranks": (2, 2), "4 hosts": (4, 1)}
 
-DISTANT_TARGET = TimeTarget(1.3)
+EXACT_TARGET = TimeTarget(1.0)
+# The rate in bit/s, the round trip in seconds, and the target of int8 over the hook
+DISTANT_LINKS = {
+    "1 Gbit/s, 20 ms": (GIGABIT, 0.02, None),
+    "1 Gbit/s, 50 ms": (GIGABIT, 0.05, TimeTarget(0.8)),
+    "300 Mbit/s, 50 ms": (3 * GIGABIT // 10, 0.05, TimeTarget(0.6)),
+}
 BYTES_TARGETS = {"bf16": 0.51, "int8": 0.27}
 INT8_TARGETS = {
     ("2 hosts", "100 Mbit/s"): TimeTarget(0.65),
@@ -82,16 +87,17 @@ def finish(place, jobs):
 
 
 def distant(args):
-    place = f"{ROUND_TRIP_S * 1000:g} ms round trip"
-    contenders = {name: CONTENDERS[name] for name in (GLOO, HOOK, "exact")}
-    with (
-        DistantHosts(GIGABIT, ROUND_TRIP_S) as network,
-        warm_jobs(network, 1, contenders, SHORT_TOKENS) as jobs,
-    ):
-        seconds, _ = measure(place, jobs, args.rounds, steps=5)
-        yield from finish(place, jobs)
-    name = f"{place}, a step with exact sums over Gloo's"
-    yield ratio_row(name, seconds["exact"], seconds[GLOO], DISTANT_TARGET)
+    for place, (rate, round_trip, target) in DISTANT_LINKS.items():
+        with (
+            DistantHosts(rate, round_trip) as network,
+            warm_jobs(network, 1, CONTENDERS, SHORT_TOKENS) as jobs,
+        ):
+            seconds, _ = measure(place, jobs, args.rounds, steps=3)
+            yield from finish(place, jobs)
+        name = f"{place}, a step with exact sums over Gloo's"
+        yield ratio_row(name, seconds["exact"], seconds[GLOO], EXACT_TARGET)
+        name = f"{place}, a step with int8 over the hook's"
+        yield ratio_row(name, seconds["int8"], seconds[HOOK], target)
 
 
 def codecs(args):
