@@ -10,10 +10,10 @@
  *   CODEC_BF16  x' = x rounded to bf16, to nearest, ties to even. |x - x'| <= 2^-8 |x|, or 2^-134.
  *   CODEC_INT8  blocks of 64 values (the last may be shorter), each with a scale of its own:
  *               s = the smallest bf16 >= m^(1/4) / 127 for the largest magnitude m, at least 2^-31
- *               x' = (q s)^4 with the sign of q, for that q in -127 .. 127 which comes nearest to
- * x. Roots and squares are each rounded to f32. |x - x'| <= |x|, and unless s is the least, |x -
- * x'| <= 0.0165 m. One block is 2 bytes of scale and a byte for each value: 66 for 256, 3.88 times
- * smaller.
+ *               x' = (q s)^4 with the sign of q, for the q in -127 .. 127 that is nearest to x
+ *               Roots and squares are each rounded to f32.
+ *               |x - x'| <= |x|, and unless s is the least, |x - x'| <= 0.0165 m.
+ *               One block is 2 bytes of scale and a byte for each value: 66 for 256.
  *
  * Adam moves a weight equally far whatever the size of its gradient, so small values matter too.
  * With equal steps, a value below m / 254 would arrive as rare large pulses, which inflate Adam's

@@ -20,6 +20,13 @@ static const char *const unsupported[] = {"is_encoder_decoder",
                                           "loop_layer",
                                           "recurrent_layers",
                                           "cross_attention_layers",
+                                          "global_head_dim",
+                                          "num_global_key_value_heads",
+                                          "per_layer_config",
+                                          "attention_window",
+                                          "swa_num_",
+                                          "swa_head_dim",
+                                          "heads_per_layer",
                                           NULL};
 
 /* Such a key shows layers without attention. */
@@ -100,7 +107,13 @@ static uint32_t count_sliding(struct plan_reader *reader, const json_t *config, 
         json_is_false(json_object_get(config, "use_sliding_window"))) {
         return 0;
     }
-    if (!type || !plan_name_is(type, "mistral mixtral phi3 starcoder2")) {
+    if (json_is_integer(json_object_get(config, "sliding_window_pattern"))) {
+        return count - (uint32_t)(count / count_at(reader, config, "sliding_window_pattern"));
+    }
+    if (type && plan_name_is(type, "gemma2")) {
+        return count - count / 2;
+    }
+    if (!type || !plan_name_is(type, "mistral mixtral phi3 phimoe starcoder2")) {
         plan_refuse(reader, "it does not say which layers have the \"sliding_window\": add "
                             "\"layer_types\" or \"masks\"");
     }

@@ -248,12 +248,14 @@ static void model_files_and_hugging_face_configurations_are_read(void **state)
         {FOUR_LAYERS "\"sliding_window\":128,\"layer_types\":[\"sliding_attention\",\"mamba\","
                      "\"sliding_attention\",\"full_attention\"]}",
          "3 8 8 64 4", "2 of these layers have the mask window:128"},
-        {FOUR_LAYERS "\"sliding_window\":128,\"use_sliding_window\":false}", "4 8 8 64 4", "layers 4"},
+        {FOUR_LAYERS "\"sliding_window\":128,\"use_sliding_window\":false}", "4 8 8 64 4",
+         "layers 4"},
         {FOUR_LAYERS "\"sliding_window\":128,\"masks\":[]}", "4 8 8 64 4", "layers 4"},
         {FOUR_LAYERS "\"hybrid_override_pattern\":\"M-M*\",\"mamba_num_heads\":2}", "1 8 8 64 4",
          ""},
         {FOUR_LAYERS "\"layers_block_type\":[\"mamba\",\"moe\",\"mlp\",\"attention\"]}",
          "1 8 8 64 4", "layers 1"},
+        {FOUR_LAYERS "\"sliding_window\":128,\"sliding_window_pattern\":4}", "4 8 8 64 4", "3 of"},
         {FOUR_LAYERS "\"full_attention_interval\":2}", "2 8 8 64 4", "layers 2"},
         {"{\"_class_name\":\"WanModel\",\"dim\":1536,\"ffn_dim\":8960,\"in_dim\":16,\"num_heads\":"
          "12,"
@@ -303,6 +305,7 @@ static void an_ambiguous_model_is_refused_with_the_cause(void **state)
         {FOUR_LAYERS "\"mamba_d_state\":16}", "\"mamba_d_state\" is not supported"},
         {FOUR_LAYERS "\"attention_chunk_size\":8192}", "\"attention_chunk_size\" is not supported"},
         {FOUR_LAYERS "\"sparse_attention_config\":{}}", "\"sparse_attention_config\" is not"},
+        {FOUR_LAYERS "\"global_head_dim\":512}", "\"global_head_dim\" is not supported"},
         {FOUR_LAYERS "\"block_configs\":[]}", "\"block_configs\" is not supported"},
         {FOUR_LAYERS "\"sliding_window\":128}", "does not say which layers"},
         {FOUR_LAYERS "\"layer_types\":[\"mamba\"]}", "a list of its 4 layers"},

@@ -189,9 +189,7 @@ class Gradients:
         for p in trainable:
             index, filled = filling.pop(p.dtype, (len(self.buckets), 0))
             if not filled:
-                saves_nothing = self.wire_format == "bf16" and p.itemsize == 2
-                is_exact = saves_nothing or p.dtype == torch.float64
-                wire_format = "f32" if is_exact else self.wire_format
+                wire_format = "f32" if p.dtype == torch.float64 else self.wire_format
                 self.buckets.append(Bucket(p.dtype, [], p.device, wire_format))
                 self._members.append([])
             self._bucket_of[id(p)] = index

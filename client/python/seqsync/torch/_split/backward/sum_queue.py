@@ -96,8 +96,8 @@ class SumQueue:
         self._gloo: Any = None
         self._store: Any = None
         self._sums = 0  # that the daemon was asked for
-        # Gloo delivers a message only while its sender keeps it. A rank may be one failure behind.
-        self._notices: deque[Any] = deque(maxlen=2 * self._size)
+        # Gloo delivers a message only while its sender keeps it. A rank may lag by several parts.
+        self._notices: deque[Any] = deque(maxlen=(daemon_sum.SUMS_MAX + 2) * self._size)
         self._finding = _READY  # at the latest reservation or failure
         self._buffer = daemon_sum.SharedBuffer()
         self._pipeline: daemon_sum.Pipeline | None = None
@@ -329,6 +329,8 @@ class SumQueue:
         return list(counts)
 
     def _pause(self) -> None:
+        if time.monotonic() > self._pause_end + _LONGEST_PAUSE_SECONDS:  # This is a new shortage.
+            self._pause_seconds = _FIRST_PAUSE_SECONDS
         if time.monotonic() >= self._pause_end:  # Several buckets may meet one shortage.
             self._pause_end = time.monotonic() + self._pause_seconds
             self._pause_seconds = min(2 * self._pause_seconds, _LONGEST_PAUSE_SECONDS)
