@@ -180,7 +180,7 @@ CASES = {
         SAME,
         "In float16, two plain runs differ too",
     ),
-    "overflow": ({"split run": [in_steps("batches", lambda x: x + 1)]}, 4, SAME, "overflow"),
+    "overflow": ({"split run": [in_steps("batches", lambda x: x + 1)]}, 4, UNDECIDED, "overflow"),
     "fault only in float16": ({"split run": [times(2)]}, 4, DIFFERENT, "is 2 times"),
     "small fault only in float16": ({"split run": [times(1.015)]}, 6, UNDECIDED, "not explain"),
     "fault after amplified rounding": (
@@ -215,3 +215,11 @@ def test_when_a_higher_precision_decides(case):
     assert result["rounding_precision"] == (judged[0].variant.precision or "float16")
     assert "1.0 GiB   1.0 GiB" in report.text(verdict, runs, judged)  # of the script's own types
     json.dumps(result, allow_nan=False)
+
+
+@pytest.mark.parametrize("fault, kind", [([], SAME), ([noise(0.03)], DIFFERENT)])
+def test_an_encoder_with_fewer_bits_hides_no_fault(fault, kind):
+    changes = {"split run": [still_in_float16, noise(0.005)], HIGH_SPLIT: fault}
+    runner = MadeUpRunner("float32", changes)
+    verdict, _, _ = command._compare(runner, "2", Variant())
+    assert verdict.kind is kind and HIGH_SPLIT in runner.names

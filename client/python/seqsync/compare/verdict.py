@@ -240,8 +240,19 @@ def judge(
         unexplained = [finding for finding in findings if not finding.is_amplified]
         verdict = (faults or unexplained or findings)[0]
     else:
-        verdict = _nothing_compared(plain, split) or _same(plain, split, second)
+        doubt = _nothing_compared(plain, split) or _rounded_by_another_model(plain, split, second)
+        verdict = doubt or _same(plain, split, second)
     return verdict._replace(tolerances=tuple(comparison.tolerances))
+
+
+def _rounded_by_another_model(
+    plain: CommandRun, split: CommandRun, second: CommandRun | None
+) -> RunVerdict | None:
+    """Keeps a split encoder with fewer bits from widening the limits of the model that trains."""
+    own, lowest = measures.rounding_precision(plain), measures.rounding_precision(plain, split)
+    if own == lowest or not any(_Judge(plain, split, second, None, own).findings()):
+        return None
+    return _amplified(f"a split model rounds to {lowest}, which may hide a fault in {own}")
 
 
 def higher_precision(runs: Sequence[CommandRun]) -> str | None:
@@ -389,6 +400,7 @@ class _Judge:
         split: CommandRun,
         second: CommandRun | None,
         perturbed: CommandRun | None,
+        precision: str = "",
     ) -> None:
         self.tolerances: list[Tolerance] = []  # that `findings` has applied
         self._plain = measures.steps_of(plain)
@@ -399,7 +411,7 @@ class _Judge:
         self._tensors = _tensors.TensorComparison(plain, split)
         self._noise = _tensors.TensorComparison(plain, second or plain)
         self._amplified = _tensors.TensorComparison(plain, perturbed or plain)
-        self._precision = measures.rounding_precision(plain, split)
+        self._precision = precision or measures.rounding_precision(plain, split)
         self._amplified_factor = _AMPLIFIED_FACTORS[self._precision]
         self._has_other_masks = measures.has_other_masks(split)
 
@@ -451,10 +463,11 @@ class _Judge:
         plain, split = ([step.batches for step in x] for x in (self._plain, self._split))
         if plain == split:
             return None
-        return _amplified(
+        # No numbers have been compared, so a higher precision can only show a fault.
+        return _undecided(
             "the runs make their steps after different numbers of batches, as when only one has "
             "skipped a step for an overflow of float16"
-        )
+        )._replace(needs_more_bits=True)
 
     def _schedule(self) -> Iterator[RunVerdict]:
         """These do not depend on rounding or on random numbers."""
