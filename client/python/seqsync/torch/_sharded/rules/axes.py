@@ -72,7 +72,7 @@ _ROWS = {
     "mode": _Row(_Dim(1, -1)),
     "quantile nanquantile": _Row(_Dim(2)),
     "diff": _Row(_Dim(2, -1)),
-    "trapezoid trapz cumulative_trapezoid": _Row(_Dim(_KEYWORD, -1)),
+    "cumulative_trapezoid": _Row(_Dim(_KEYWORD, -1)),
     "cross": _Row(_Dim(2), broadcasts=True),
     "linalg_cross linalg_vecdot": _Row(_Dim(_KEYWORD, -1), broadcasts=True),
     "rot90": _Row(_Dim(2, (0, 1), "dims")),
@@ -101,8 +101,8 @@ _ROWS = {
     "bilinear": _Row(_last(1), shared=(2, "weight", 3, "bias")),
     "tril triu tril_ triu_": _Row(_last(2), is_plain=True),
     "linalg_solve_triangular cholesky_solve": _Row(_last(2), broadcasts=True),
-    """det logdet slogdet inverse matrix_exp matrix_power linalg_det linalg_slogdet linalg_svdvals
-    linalg_inv linalg_eigvalsh linalg_matrix_exp linalg_matrix_power""": _Row(_last(2)),
+    """det logdet slogdet matrix_exp linalg_det linalg_slogdet linalg_svdvals
+    linalg_inv linalg_eigvalsh linalg_matrix_exp""": _Row(_last(2)),
 }
 TABLE = {name: row for names, row in _ROWS.items() for name in names.split()}
 
