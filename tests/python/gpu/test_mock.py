@@ -55,6 +55,12 @@ def operators_without_a_cpu_kernel():
     assert_close(gradient(model).cpu(), gradient(reference))
     assert_close(model[0].running_var.cpu(), reference[0].running_var)
     assert_close(torch.fft.rfft(x.cuda()).abs().cpu(), torch.fft.rfft(x).abs())
+    image, grid = x[None].requires_grad_(), torch.rand(1, 5, 5, 2)
+    results = []
+    for device in "cuda", "cpu":
+        y = nn.functional.grid_sample(image.to(device), grid.to(device), align_corners=True)
+        results.append(torch.autograd.grad(y.square().sum(), image)[0])
+    assert_close(*results)
 
 
 @pytest.mark.prerelease

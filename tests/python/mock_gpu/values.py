@@ -79,6 +79,20 @@ def cudnn_batch_norm_backward(input, grad_output, weight, epsilon, results, has_
         _fill(results, backward(*operands, *saved, True, epsilon, [True] * 3))
 
 
+_BILINEAR = 0, 0, True  # cuDNN's only mode, padding and alignment of the corners
+
+
+def cudnn_grid_sampler(self, grid, results, has_values, **_):
+    if has_values:
+        _fill(results, [torch.grid_sampler_2d(self.double(), grid.double(), *_BILINEAR)])
+
+
+def cudnn_grid_sampler_backward(self, grid, grad_output, results, has_values, **_):
+    if has_values:
+        operands = (x.double() for x in (grad_output, self, grid))
+        _fill(results, torch.ops.aten.grid_sampler_2d_backward(*operands, *_BILINEAR, [True] * 2))
+
+
 def _channels_last(x):
     return x.double().movedim(1, -1)
 
@@ -245,6 +259,7 @@ def install():
     _libraries.extend([own, aten])
     norms = _fused_rms_norm, _fused_rms_norm_backward, cudnn_batch_norm, cudnn_batch_norm_backward
     others = native_dropout, _grouped_mm, log_sigmoid_backward, histc
+    others += cudnn_grid_sampler, cudnn_grid_sampler_backward
     for function in (*others, *norms, *_SYNC_BATCH_NORM, *attention.OPERATORS):
         _register(own, function)
     _register_mixed_products(aten)
