@@ -252,7 +252,7 @@ static void model_files_and_hugging_face_configurations_are_read(void **state)
          "layers 4"},
         {FOUR_LAYERS "\"sliding_window\":128,\"masks\":[]}", "4 8 8 64 4", "layers 4"},
         {FOUR_LAYERS "\"hybrid_override_pattern\":\"M-M*\",\"mamba_num_heads\":2}", "1 8 8 64 4",
-         ""},
+         "layers 1"},
         {FOUR_LAYERS "\"layers_block_type\":[\"mamba\",\"moe\",\"mlp\",\"attention\"]}",
          "1 8 8 64 4", "layers 1"},
         {FOUR_LAYERS "\"sliding_window\":128,\"sliding_window_pattern\":4}", "4 8 8 64 4", "3 of"},

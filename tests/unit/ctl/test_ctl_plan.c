@@ -1056,6 +1056,7 @@ static void the_manual_has_the_defaults_of_a_model(void **state)
         if (end != value && *end == '\0') {
             (void)snprintf(text, sizeof(text), "{\"%s\": %s}", key, value);
             know(fixture, text, &said);
+            said.has_flops = false; /* which only says that the speed was given */
             if (memcmp(&said, &usual, sizeof(usual)) != 0) {
                 fail_msg("%s is not %s by default", key, value);
             }
