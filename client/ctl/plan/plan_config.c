@@ -107,7 +107,7 @@ static uint32_t count_sliding(struct plan_reader *reader, const json_t *config, 
         json_is_false(json_object_get(config, "use_sliding_window"))) {
         return 0;
     }
-    if (json_is_integer(json_object_get(config, "sliding_window_pattern"))) {
+    if (json_is_number(json_object_get(config, "sliding_window_pattern"))) {
         return count - (uint32_t)(count / count_at(reader, config, "sliding_window_pattern"));
     }
     if (type && plan_name_is(type, "gemma2")) {

@@ -272,7 +272,7 @@ def test_a_sum_survives_the_crash_of_a_daemon(launch, tmp_path, node):
             if name == "collective_wait" and calls.count(name) == 3 and dist.get_rank() == 0:
                 service.restart(node, signal.SIGKILL)
 
-        small_chunks = mock.patch.object(daemon_sum, "_LINK_CHUNK_BYTES", 1 << 20)
+        small_chunks = mock.patch.object(daemon_sum, "_BETWEEN_NODES", daemon_sum._IN_NODE)
         with mock.patch.object(session, "call", call_and_crash), small_chunks:
             assert 0.3 < summed_share(torch.float32) < 1
 

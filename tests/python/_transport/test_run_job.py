@@ -268,7 +268,7 @@ def test_the_job_is_opened_again_after_a_full_quota(launch, tmp_path):
             may_open = threading.Event()
             with mock.patch.object(session, "reconnect", lambda: may_open.wait() and reconnect()):
                 # The rank gets its buffer, but the daemon no memory for the other node's chunks.
-                total = daemon_sum.Sum(Product(torch.float32).weight, None)
+                total = daemon_sum.SumInPlace(Product(torch.float32).weight, None)
                 buffer_bytes = daemon_sum.Slots().with_room_for(total).size
                 with contextlib.closing(fill_quota(buffer_bytes + (128 << 10))):
                     assert summed_share(torch.float32) < 1

@@ -15,7 +15,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import seqsync.torch
-from compare.test_verdict import (
+from compare.made_up import (
     AMPLIFIED,
     DIFFERENT,
     SAME,

@@ -3,13 +3,25 @@
 import copy
 import json
 import math
-import random
 import re
 from pathlib import Path
 
 import pytest
 import torch
 
+from compare.made_up import (
+    AMPLIFIED,
+    DIFFERENT,
+    SAME,
+    UNDECIDED,
+    ending,
+    from_step,
+    in_model,
+    in_steps,
+    noise,
+    run,
+    times,
+)
 from seqsync.compare import files, measures, report
 from seqsync.compare.probe._buffers import BufferWatch
 from seqsync.compare.probe.checksums import checksum
@@ -18,57 +30,12 @@ from seqsync.compare.records import (
     AutoChoices,
     HelperRecord,
     PeakPhase,
-    RankRecord,
     SplitModel,
-    StepOfRank,
     Update,
 )
-from seqsync.compare.runs import CommandRun, Ending
-from seqsync.compare.verdict import VerdictKind, judge
+from seqsync.compare.runs import Ending
+from seqsync.compare.verdict import judge
 from seqsync.integrations.split import session
-
-
-def vector(seed):
-    stream = random.Random(seed)
-    return [stream.gauss(0, 1) for _ in range(256)]
-
-
-def run(*changes, precision="float32"):
-    """A run of 3 steps on one rank. Each of `changes` then gets it."""
-    model = SplitModel("Net", True, 3, 0, 1.0, 0.5, [("sort", "/home/me/net.py:7", 4096)], False)
-    record = RankRecord(0, 1, 1, "", {}, precision=precision, peak_bytes=1 << 30, models=[model])
-    for n in range(3):
-        record.steps.append(
-            StepOfRank(1, n, 1, [0.1], [5.0], vector(0), vector(1 + n), vector(4 + n), 1)
-        )
-    result = CommandRun("run", Ending.STOPPED, {0: record})
-    for change in changes:
-        change(result)
-    return result
-
-
-def in_steps(name, function):
-    def change(run):
-        for step in run.ranks[0].steps:
-            setattr(step, name, function(getattr(step, name)))
-
-    return change
-
-
-def noise(size, seed=100, name="gradient"):
-    return in_steps(name, lambda x: [a + size * b for a, b in zip(x, vector(seed), strict=True)])
-
-
-def times(factor, name="gradient"):
-    return in_steps(name, lambda x: [factor * a for a in x])
-
-
-def in_model(**values):
-    return lambda run: vars(run.ranks[0].models[0]).update(values)
-
-
-def ending(value):
-    return lambda run: setattr(run, "ending", value)
 
 
 def shortened(run):
@@ -81,7 +48,7 @@ def other_samples(offset):
 
 OTHER_MASKS = in_model(has_other_masks=True)
 OTHER_RATE = times(2, "learning_rates")
-SAME, DIFFERENT, UNDECIDED = VerdictKind
+
 # The changes of the split run and of the second plain run, the outcome, and a part of the reason.
 CASES = [
     ([noise(1e-5)], [], SAME, ""),
@@ -123,16 +90,6 @@ def test_verdicts(of_split, of_second, outcome, text):
     assert "/" not in json.dumps(report.as_json(verdict, runs, "2"), allow_nan=False)
 
 
-def from_step(number, change):
-    def change_later_steps(run):
-        earlier = copy.deepcopy(run.ranks[0].steps[: number - 1])
-        change(run)
-        run.ranks[0].steps[: number - 1] = earlier
-
-    return change_later_steps
-
-
-AMPLIFIED = from_step(2, noise(0.1, 102))
 # The changes of the split run and of the perturbed run, the outcome, and a part of the reason.
 PERTURBED_CASES = {
     "amplified": ([from_step(2, noise(0.5))], [AMPLIFIED], UNDECIDED, "amplifies rounding"),

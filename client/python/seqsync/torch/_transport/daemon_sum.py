@@ -13,11 +13,9 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import dataclasses
 import itertools
 import time
 from collections import deque
-from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
@@ -29,14 +27,21 @@ from seqsync.errors import Error
 from seqsync.torch._plan.shapes import FLOATS, WIRE_FORMATS
 from seqsync.torch._transport.spikes import UsualSize
 
-_CHUNK_BYTES = 1 << 20
-_LINK_CHUNK_BYTES = 4 << 20
-_CHUNKS_IN_FLIGHT = 3
-_LINK_CHUNKS_IN_FLIGHT = 12  # In int8, they fill 1 Gbit/s at a round trip of 50 ms.
+
+class _Window(NamedTuple):
+    """Says what may be in flight."""
+
+    chunk_bytes: int
+    chunks: int
+    tensors: int  # of one size, for which the buffer has room
+    sleep_ms: int  # between two looks for a further tensor
+
+
+_IN_NODE = _Window(1 << 20, 3, 1, 100)
+_BETWEEN_NODES = _Window(4 << 20, 12, 2, 5)  # In int8, that fills 1 Gbit/s at 50 ms.
 SUMS_MAX = 4  # in flight. With the chunks, their barriers reach SEQSYNC_COLLECTIVES_MAX.
 _SPARE_CHUNKS = 16
 _KEPT_BYTES = 64 << 10  # such a buffer costs more to create than to sum
-_SLEEP_MS = 5  # between two looks for a further tensor
 _YIELD_SECONDS = 1e-4  # for the run's thread to take the lock
 _TAG_OF_CHUNKS, _TAG_OF_BARRIERS = 1, 2
 
@@ -60,24 +65,17 @@ class Codec(NamedTuple):
     residual: Residual | None  # A node's first rank keeps it.
 
 
-@dataclasses.dataclass
-class Sum:
-    """Stands for the sum of `x` in place. If the job fails, only the first `done` have changed."""
+class SumInPlace:
+    """Stands for the sum of `x`. If the job fails, only the first `done` elements have changed."""
 
-    x: Tensor
-    codec: Codec | None
-    begun: int = 0  # elements
-    done: int = 0
-    is_confirmed: bool = False  # All ranks have all sums.
-
-    @property
-    def width(self) -> int:
-        """Returns the bytes of an element, or of its residual."""
-        return torch.float32.itemsize if self.codec else self.x.itemsize
-
-    @property
-    def chunk_length(self) -> int:
-        return _chunk_bytes() // self.width
+    def __init__(self, x: Tensor, codec: Codec | None) -> None:
+        self.x = x
+        self.codec = codec
+        self.width = torch.float32.itemsize if codec else x.itemsize  # or that of a residual
+        self.chunk_length = _window().chunk_bytes // self.width
+        self.begun = 0  # elements
+        self.done = 0
+        self.is_confirmed = False  # All ranks have all sums.
 
 
 class Slots(NamedTuple):
@@ -87,12 +85,12 @@ class Slots(NamedTuple):
     nbytes: int = 0  # of one
     has_residuals: bool = False
 
-    def with_room_for(self, total: Sum) -> Slots:
-        """Between nodes, that includes a second tensor of its size."""
-        chunks = -(-len(total.x) // total.chunk_length) * (2 if _run_job.spans_nodes() else 1)
-        nbytes = min(-(-len(total.x) * total.width // 64) * 64, _chunk_bytes())
+    def with_room_for(self, total: SumInPlace) -> Slots:
+        window = _window()
+        chunks = -(-len(total.x) // total.chunk_length) * window.tensors
+        nbytes = min(-(-len(total.x) * total.width // 64) * 64, window.chunk_bytes)
         return Slots(
-            max(self.chunks, min(chunks, _chunks_in_flight())),
+            max(self.chunks, min(chunks, window.chunks)),
             max(self.nbytes, nbytes),
             self.has_residuals or bool(total.codec and total.codec.name == "int8"),
         )
@@ -109,20 +107,20 @@ class Slots(NamedTuple):
 
         It also covers the memory in which the daemon receives the chunks of other nodes.
         """
-        return max(_SPARE_CHUNKS * _chunk_bytes(), self.size + self.chunks * self.nbytes)
+        return max(_SPARE_CHUNKS * _window().chunk_bytes, self.size + self.chunks * self.nbytes)
 
 
-def _chunk_bytes() -> int:
-    return _LINK_CHUNK_BYTES if _run_job.spans_nodes() else _CHUNK_BYTES
-
-
-def _chunks_in_flight() -> int:
-    return _LINK_CHUNKS_IN_FLIGHT if _run_job.spans_nodes() else _CHUNKS_IN_FLIGHT
+def _window() -> _Window:
+    return _BETWEEN_NODES if _run_job.spans_nodes() else _IN_NODE
 
 
 def bytes_in_flight(x: Tensor) -> int:
     """If any rank has all sums of `x`, no other lacks more than so many bytes of them."""
-    return min(x.nbytes, _chunks_in_flight() * _chunk_bytes())
+    return min(x.nbytes, _window().chunks * _window().chunk_bytes)
+
+
+def is_shortage(error: Exception) -> bool:
+    return isinstance(error, Error) and error.code in _c.SHORTAGES
 
 
 def can_take(x: Tensor) -> bool:
@@ -169,7 +167,7 @@ class _Copy(NamedTuple):
 
 class _Chunk(NamedTuple):
     handle: ctypes.c_void_p
-    total: Sum
+    total: SumInPlace
     length: int
     copies: list[_Copy]
 
@@ -188,33 +186,38 @@ class Pipeline:
             buffer.address + i * slots.nbytes for i in range(slots.chunks)
         )
         self._seconds = seconds
-        self._deadline = 0.0
-        self._waiting: deque[Sum] = deque()  # which have chunks that have not begun
+        self._progress_time = 0.0
+        self._sleep_ms = _window().sleep_ms
+        self._waiting: deque[SumInPlace] = deque()  # which have chunks that have not begun
         self._chunks: deque[_Chunk] = deque()
-        self._barriers: deque[tuple[ctypes.c_void_p, Sum]] = deque()
+        self._barriers: deque[tuple[ctypes.c_void_p, SumInPlace]] = deque()
         self._seen = 0  # see `seqsync_collective_sleep`
 
-    def add(self, total: Sum) -> None:
+    def add(self, total: SumInPlace) -> None:
         """Collective. At most `SUMS_MAX` may be unconfirmed."""
         self._waiting.append(total)
-        self._deadline = _waits.running_time() + self._seconds
+        self._progress_time = _waits.running_time()
 
     def advance(self) -> None:
         """Does what is possible now, or else sleeps briefly. Raises `Error` if the job fails."""
         with _run_job.borrowed(self.job) as session:
             while self._waiting and len(self._chunks) < self.slots.chunks:
                 self._begin_chunk(session)
-            if self._end_barrier(session) or self._end_chunk(session):
-                self._deadline = _waits.running_time() + self._seconds
+            while not self._end_oldest(session):
+                seen = self._seen
+                self._seen = _c.function("collective_sleep")(session, seen, self._sleep_ms)
+                if self._seen == seen:
+                    self._check(session)
+                    break
+            else:
+                self._progress_time = _waits.running_time()
                 return
-            seen = self._seen
-            self._seen = session.query("collective_sleep", session, seen, _SLEEP_MS)
-            if self._seen != seen:
-                return
-            if _waits.running_time() > self._deadline:
-                session.fail(Error(f"a sum of gradients has taken {self._seconds:g} s", "TIMEOUT"))
-            session.call("collective_check", session)
         time.sleep(_YIELD_SECONDS)
+
+    def _check(self, session: Session) -> None:
+        if _waits.running_time() > self._progress_time + self._seconds:
+            session.fail(Error(f"a sum of gradients has taken {self._seconds:g} s", "TIMEOUT"))
+        session.call("collective_check", session)
 
     def _begin_chunk(self, session: Session) -> None:
         total = self._waiting[0]
@@ -237,15 +240,21 @@ class Pipeline:
             name, operands = "coded_sum", (slot, residual, *elements, WIRE_FORMATS[codec.name])
         else:
             name, operands = "all_reduce", (slot, slot, *elements, _c.SUM)
-        with _beginning(session, _TAG_OF_CHUNKS) as handle:
-            session.call(f"{name}_begin", session, None, *operands, ctypes.byref(handle))
+        handle = _begin(session, _TAG_OF_CHUNKS, name, *operands)
         self._chunks.append(_Chunk(handle, total, length, copies))
         total.begun += length
         if total.begun == len(total.x):
             self._waiting.popleft()
 
-    def _end_chunk(self, session: Session) -> bool:
-        if not (self._chunks and session.query("collective_test", self._chunks[0].handle)):
+    def _end_oldest(self, session: Session) -> bool:
+        """Ends the oldest barrier or chunk, if either has finished."""
+        has_finished = _c.function("collective_test")
+        if self._barriers and has_finished(self._barriers[0][0]):
+            handle, total = self._barriers.popleft()
+            session.call("collective_wait", handle, None)
+            total.is_confirmed = True
+            return True
+        if not (self._chunks and has_finished(self._chunks[0].handle)):
             return False
         handle, total, length, copies = self._chunks.popleft()
         session.call("collective_wait", handle, None)
@@ -253,25 +262,17 @@ class Pipeline:
             ctypes.memmove(own, shared, size)
         total.done += length
         if total.done == len(total.x):
-            with _beginning(session, _TAG_OF_BARRIERS) as handle:
-                session.call("barrier_begin", session, None, ctypes.byref(handle))
-            self._barriers.append((handle, total))
-        return True
-
-    def _end_barrier(self, session: Session) -> bool:
-        if not (self._barriers and session.query("collective_test", self._barriers[0][0])):
-            return False
-        handle, total = self._barriers.popleft()
-        session.call("collective_wait", handle, None)
-        total.is_confirmed = True
+            self._barriers.append((_begin(session, _TAG_OF_BARRIERS, "barrier"), total))
         return True
 
 
-@contextlib.contextmanager
-def _beginning(session: Session, tag: int) -> Iterator[ctypes.c_void_p]:
-    """Gives this `tag` to the collective that the block begins, and yields a handle for that."""
-    session.call("collective_tag", session, tag)
+def _begin(session: Session, tag: int, name: str, *operands: object) -> ctypes.c_void_p:
+    """Begins a collective of all ranks with this `tag`, and returns its handle."""
+    handle = ctypes.c_void_p()
+    set_tag = _c.function("collective_tag")
+    set_tag(session, tag)
     try:
-        yield ctypes.c_void_p()
+        session.call(f"{name}_begin", session, None, *operands, ctypes.byref(handle))
     finally:
-        session.query("collective_tag", session, 0)
+        set_tag(session, 0)
+    return handle

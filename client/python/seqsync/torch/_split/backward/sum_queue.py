@@ -45,7 +45,7 @@ from torch import Tensor
 from torch.futures import Future
 from torch.utils.weak import WeakIdKeyDictionary
 
-from seqsync import _c, _run_job
+from seqsync import _run_job
 from seqsync._launching import launch
 from seqsync._launching.rendezvous import LOOPBACK
 from seqsync._patching import patched
@@ -54,7 +54,7 @@ from seqsync.errors import Error
 from seqsync.torch._internals import compat
 from seqsync.torch._split.backward.host_copies import PART_BYTES, HostCopies
 from seqsync.torch._transport import daemon_sum
-from seqsync.torch._transport.daemon_sum import Codec, Residual, Sum
+from seqsync.torch._transport.daemon_sum import Codec, Residual, SumInPlace
 
 _PASS_SECONDS = 600.0  # a backward pass that has raised never reports its end
 _FIRST_PAUSE_SECONDS = 2.0
@@ -79,7 +79,7 @@ class _Part(NamedTuple):
 
     request: _Request
     tensor: Tensor
-    total: Sum  # in host memory
+    total: SumInPlace  # in host memory
     number: int  # among the parts that the daemon was asked for, or else 0
     is_last: bool
 
@@ -173,7 +173,7 @@ class SumQueue:
             for x, codec in zip(tensors, self._codecs_for(request, tensors), strict=True):
                 self._advance(until=lambda: len(self._parts) < daemon_sum.SUMS_MAX)
                 self._sums += bool(job)
-                total = Sum(self._copies.of(x), codec)
+                total = SumInPlace(self._copies.of(x), codec)
                 self._begin(_Part(request, x, total, job and self._sums, x is tensors[-1]), job)
         except Exception as error:
             _fail(request, error)
@@ -337,7 +337,7 @@ class SumQueue:
 
 
 def _finding_of(error: Exception) -> int:
-    return _FULL if isinstance(error, Error) and error.code in _c.SHORTAGES else _ABSENT
+    return _FULL if daemon_sum.is_shortage(error) else _ABSENT
 
 
 def _fail(request: _Request, error: Exception) -> None:
