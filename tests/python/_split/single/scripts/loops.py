@@ -540,7 +540,9 @@ def alias_of_system():
 
 
 def open_database():
-    with contextlib.closing(sqlite3.connect("calls.db", isolation_level=None)) as database:
+    """On a GPU, autograd's thread recomputes the checkpoint."""
+    database = sqlite3.connect("calls.db", isolation_level=None, check_same_thread=False)
+    with contextlib.closing(database):
         database.execute("create table calls (number)")
         insert = "insert into calls values (1)"
         results = with_effect(lambda self: self.database.execute(insert), database=database)
