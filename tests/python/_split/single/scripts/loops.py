@@ -2,6 +2,7 @@
 
 import code
 import contextlib
+import ctypes
 import dataclasses
 import functools
 import os
@@ -549,6 +550,27 @@ def open_database():
         (rows,) = database.execute("select count(*) from calls").fetchone()
     os.remove("calls.db")
     return results | {"rows": torch.tensor(rows)}
+
+
+def append_natively():
+    """Returns a function that no patch sees."""
+    return functools.partial(ctypes.CDLL(None).system, b"echo native >>effects.txt")
+
+
+def native_in_list():
+    return with_effect(lambda self: self.commands[0][0](), commands=[(append_natively(),)])
+
+
+def native_as_default():
+    return with_effect(lambda _, run=system: run("echo default >>effects.txt"))
+
+
+def native_beside_type():
+    def effect(self):
+        if type(self.command) is functools.partial:
+            self.command()
+
+    return with_effect(effect, command=append_natively())
 
 
 def file_in_backward():

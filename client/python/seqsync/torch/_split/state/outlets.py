@@ -3,6 +3,7 @@
     cv2.imwrite(path, frame)        # a library with native code
     self.database.execute(query)    # an object of such a library, or the script's logger
     system(command)                 # after `from os import system`, which goes around a patch
+    self.writers[0].write(frame)    # a list, a set or a partial function that holds such a value
 
 Nothing shows what native code does. So a turn with helpers stops before it uses any, except that
 of PyTorch, of its extensions and of the libraries for arithmetic. turns/writes.py does that.
@@ -11,8 +12,10 @@ of PyTorch, of its extensions and of the libraries for arithmetic. turns/writes.
 from __future__ import annotations
 
 import functools
+import itertools
 import sys
 import types
+from collections import deque
 from importlib import machinery
 from typing import Any
 
@@ -30,6 +33,9 @@ _ARITHMETIC = {"torch", "seqsync", "numpy", "scipy", "numba", "triton", "cupy", 
 # These act outside the process, although they are standard or have no native code of their own.
 _ACTING = {"ctypes", "dbm", "fcntl", "mmap", "sqlite3", "syslog", "cffi_backend", "wandb"}
 _NATIVE_FILES = tuple(machinery.EXTENSION_SUFFIXES)
+_HOLDERS = list, tuple, set, frozenset, deque  # The entries of a dict are guarded one by one.
+_DEPTH_MAX = 4  # of holders within holders
+_ITEMS_MAX = 1024  # of one holder
 _PATCHED = frozenset(x.name for x in _patches.outside_effects.targets if x.module == "os")
 
 
@@ -43,8 +49,10 @@ def is_code(x: object) -> bool:
     return issubclass(type(x), types.ModuleType | types.FunctionType | types.BuiltinFunctionType)
 
 
-def is_outlet(x: Any) -> bool:
+def is_outlet(x: Any, depth: int = 0) -> bool:
     kind = type(x)
+    if issubclass(kind, (functools.partial, *_HOLDERS)):
+        return depth < _DEPTH_MAX and any(is_outlet(item, depth + 1) for item in _held_by(x))
     if issubclass(kind, types.ModuleType):
         return is_unknown_library(str(vars(x).get("__name__")))
     if kind is types.BuiltinFunctionType:
@@ -55,6 +63,13 @@ def is_outlet(x: Any) -> bool:
         return is_unknown_library(str(x.__module__))
     owner: type = type(x.__self__) if kind is types.MethodType else kind
     return _is_outlet_class(owner)
+
+
+def _held_by(holder: Any) -> list[object]:
+    if isinstance(holder, functools.partial):
+        return [holder.func, *holder.args, *holder.keywords.values()]
+    base = next(x for x in _HOLDERS if isinstance(holder, x))  # A subclass may compute its items.
+    return list(itertools.islice(base.__iter__(holder), _ITEMS_MAX))
 
 
 @functools.lru_cache(maxsize=1024)

@@ -29,6 +29,7 @@ import argparse
 import concurrent.futures
 import functools
 import io
+import itertools
 import multiprocessing.queues
 import queue
 import sys
@@ -118,6 +119,8 @@ class Reach:
         self.unsent: dict[str, Tensor] = {}  # the tensors that are too large to send, by path
         self.outlet: str | None = None  # describes a file or a logger, whose writes would last
         self.outlets: list[tuple[Any, Any, object]] = []  # for helpers; each in its table and key
+        self._fixed_outlets: list[str] = []  # describes those that are in no table
+        self._names_beside_type: set[str] = set()  # in the functions that call `type`
         self.aliases: list[str] = []  # the paths of values such as `Swish.apply`, if unpatched
         self.obstacle: str | None = None  # says what no turn can lend or undo
         self.read_by_threads: list[Place] = []  # which must not get another rank's value
@@ -153,7 +156,9 @@ class Reach:
         self._found_again: set[str] = set()  # the paths of large containers with further names
         self._add_sharded_weights(module)
         self._add_modules("", module)
-        self._pending.extend((f"argument {i}", x, 0) for i, x in enumerate(others))
+        for i, x in enumerate(others):
+            self._pending.append((f"argument {i}", x, 0))
+            self._note_fixed_outlets("an argument", [x])
         self._search()
         while self._unentered_weights:
             self._add_attributes_of_weights()
@@ -168,6 +173,26 @@ class Reach:
     @property
     def may_have_obstacle(self) -> bool:
         return bool(self.obstacle or self.shared or self.read_by_threads)
+
+    @property
+    def unguarded_outlet(self) -> str | None:
+        """Names an outlet that no stand-in can replace. None gets `type(x) is C` right."""
+        compared = (
+            str(key)
+            for _, key, x in self.outlets
+            if key in self._names_beside_type and not outlets.is_code(x)
+        )
+        return next(itertools.chain(self._fixed_outlets, compared), None)
+
+    def _note_outlet(self, table: Any, key: object, x: object) -> None:
+        if self._is_for_helpers:
+            value = referent_of(x) if type(x) in _WEAK_REFERENCES else x
+            if outlets.is_outlet(value):
+                self.outlets.append((table, key, x))
+
+    def _note_fixed_outlets(self, place: str, values: Iterable[object]) -> None:
+        if self._is_for_helpers and any(map(outlets.is_outlet, values)):
+            self._fixed_outlets.append(f"native code or an object of the process in {place}")
 
     def _find_unread_containers(self) -> None:
         reads_tables = "vars" in self._variables or "__dict__" in self._names_in_calls
@@ -357,6 +382,7 @@ class Reach:
                     self.objects[f"{path}.{name}"] = hooks
                     self.hook_counts[f"{path}.{name}"] = len(hooks)
                     self._push(f"{path}.{name}", enumerate(list(hooks.values())), 0)
+                    self._note_fixed_outlets("a hook", list(hooks.values()))
                 elif hooks is not None and name.endswith("hooks"):
                     self.without_hooks[f"{path}.{name}"] = hooks
             if type(module) not in self._module_classes:
@@ -383,7 +409,7 @@ class Reach:
                     self._seen.add(id(x))
                     self.objects[f"{path}.{key}"] = x
             elif self._add_if_large(f"{path}.{key}", x, (path, key)):
-                continue
+                self._note_outlet(table, key, x)
             elif _can_be_sent(x) and not is_parent(f"{path}.{key}", self._as_large):
                 self._add_data(path, key, x)
             elif type(x) is Tensor and is_data(x):
@@ -391,8 +417,7 @@ class Reach:
             else:
                 if sizes.can_be_copied(x):
                     self.shapes[f"{path}.{key}"] = _shape_of(x)
-                elif self._is_for_helpers and outlets.is_outlet(x):
-                    self.outlets.append((table, key, x))
+                self._note_outlet(table, key, x)
                 self._pending.append((f"{path}.{key}", x, depth + 1))
 
     def _add_data(self, path: str, key: object, x: object) -> None:
@@ -515,6 +540,7 @@ class Reach:
             return
         self._names |= attributes
         self._variables |= variables
+        defaults = *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()
         if function.__name__ != "__init__":
             self._names_in_calls |= attributes
             self._assigned.update(("", name) for name in assigned)
@@ -522,9 +548,11 @@ class Reach:
             self._assigned.update((class_name, name) for name in on_self)
             if script_code.is_of_script(home):
                 self._names_of_script |= attributes
+                self._note_fixed_outlets(f"a default of {function.__qualname__}", defaults)
+            if "type" in variables:
+                self._names_beside_type.update(variables, attributes, function.__code__.co_freevars)
         if variables and vars(sys.modules.get(home, sys)) is function.__globals__:
             self._restricted(home, sys.modules[home]).update(variables)
-        defaults = *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()
         self._push(path, enumerate(defaults), 0)
         self._note_scalars(path, defaults)
         for name, cell in cells:

@@ -125,8 +125,9 @@ def stopping_at_outlets(reach: Reach | None) -> Iterator[None]:
     if reach is None:
         yield
         return
-    # No stand-in can get `type(x) is C` right.
-    places = [x for x in reach.outlets if "type" not in reach.names or outlets.is_code(x[-1])]
+    if name := reach.unguarded_outlet:
+        stop(f"it may use {name}, which could act once in each process", phases.PASSES)
+    places = reach.outlets
     stand_ins = {id(x): _Outlet(x, str(key)) for _, key, x in places}
     _exchange((table, key, x, stand_ins[id(x)]) for table, key, x in places)
     try:
@@ -191,6 +192,8 @@ class _Outlet:
     __eq__ = _passing_on(operator.eq)
     __hash__ = _passing_on(hash)
     __len__ = _passing_on(len)
+    __add__ = _passing_on(operator.add)
+    __contains__ = _passing_on(operator.contains)
     __iter__ = _passing_on(iter)
     __getitem__ = _passing_on(operator.getitem)
     __setitem__ = _passing_on(operator.setitem)
