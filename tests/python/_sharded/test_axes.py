@@ -154,7 +154,7 @@ CALLS = {
     "tril_ triu_": lambda f, x: f(x[..., None, None].repeat(1, 1, 1, 1, 2, 2)),
     "linalg_solve_triangular": lambda f, x: f(definite(x), x.cos(), upper=True),
     "cholesky_solve": lambda f, x: f(x, definite(x)),
-    "logdet linalg_eigvalsh linalg_inv": lambda f, x: f(definite(x)),
+    "logdet": lambda f, x: f(definite(x)),
 }
 CALL_OF = {name: call for names, call in CALLS.items() for name in names.split()}
 

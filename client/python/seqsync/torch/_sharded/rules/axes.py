@@ -101,8 +101,8 @@ _ROWS = {
     "bilinear": _Row(_last(1), shared=(2, "weight", 3, "bias")),
     "tril triu tril_ triu_": _Row(_last(2), is_plain=True),
     "linalg_solve_triangular cholesky_solve": _Row(_last(2), broadcasts=True),
-    """det logdet slogdet matrix_exp linalg_det linalg_slogdet linalg_svdvals
-    linalg_inv linalg_eigvalsh linalg_matrix_exp""": _Row(_last(2)),
+    # An inverse or a factorization raises for some values, and would do so on one rank only.
+    "det logdet slogdet linalg_det linalg_slogdet matrix_exp linalg_matrix_exp": _Row(_last(2)),
 }
 TABLE = {name: row for names, row in _ROWS.items() for name in names.split()}
 
