@@ -26,9 +26,12 @@ class Cause(NamedTuple):
     is_gather: bool = False
 
 
-OUTPUTS = Cause(
-    "outputs, which the script gets whole", "compute the loss inside the model's forward method"
+# In the script, those two losses run on blocks of logits. Inside the model, KL needs a whole shard.
+MOVE_THE_LOSS = (
+    "compute the loss inside the model's forward method, unless it is a cross-entropy or a KL "
+    "divergence of logits"
 )
+OUTPUTS = Cause("outputs, which the script gets whole", MOVE_THE_LOSS)
 _WHOLE_LOGITS = Cause(
     "logits that the loss needs at once",
     "pass them straight to cross_entropy, or to log_softmax and then gather",

@@ -9,14 +9,12 @@ from torch.autograd.graph import Node
 
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.reporting.activations import storage_of
-from seqsync.torch._sharded.reporting.footprint import OUTPUTS, Cause, Footprint
+from seqsync.torch._sharded.reporting.footprint import MOVE_THE_LOSS, OUTPUTS, Cause, Footprint
 from seqsync.torch._split.memory import holders
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import WatchedModel
 
-_SCRIPT = Cause(
-    "code outside the split calls, such as the loss", "move it into the model's forward method"
-)
+_SCRIPT = Cause("code outside the split calls, such as the loss", MOVE_THE_LOSS)
 
 
 def count_outputs(model: WatchedModel, tensors: Sequence[Tensor]) -> None:

@@ -20,7 +20,7 @@ from seqsync._patching import patched
 from seqsync.torch._core.gpu.allocator import allocator_bytes
 from seqsync.torch._internals import tree
 from seqsync.torch._models.explain.record import RecordedCall, StepRecord
-from seqsync.torch._sharded.reporting.footprint import Cause, Uncounted
+from seqsync.torch._sharded.reporting.footprint import MOVE_THE_LOSS, Cause, Uncounted
 from seqsync.torch._split import phases
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.outputs.delivery import Deliveries
@@ -34,7 +34,7 @@ _PROFILER = "torch.cuda.memory._record_memory_history() shows their lines"
 _IN_BACKWARD = Cause("temporary tensors of the model's backward pass", _PROFILER)
 _IN_SCRIPT = Cause(
     "code between the model's call and its backward pass, such as a use of whole outputs",
-    "compute the loss and any metric inside the model's forward method",
+    MOVE_THE_LOSS,
 )
 
 # It has at most one entry, since the memory of a later pass would count for an earlier one.
