@@ -102,7 +102,8 @@ def is_of_seqsync(frame: FrameType) -> bool:
 
 
 def is_skipped(frame: FrameType) -> bool:
-    return package_of(str(frame.f_globals.get("__name__"))) in SKIPPED_FRAMES
+    """It runs for each frame below every model call, and so does without `package_of`."""
+    return str(frame.f_globals.get("__name__")).partition(".")[0] in SKIPPED_FRAMES
 
 
 def script_place() -> tuple[str, int] | None:

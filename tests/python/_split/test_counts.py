@@ -46,7 +46,7 @@ POLLING_CALLS = {
 SHORT, LONG = 40, 200  # tokens
 # For a step on 2 ranks: its walks, its calls with 2 layers, and those for each further layer.
 BOUNDS = {
-    ("DDP", SHORT): (3, 1200, 55),
+    ("DDP", SHORT): (3, 1150, 55),
     ("DDP", LONG): (22, 11000, 500),
     ("FSDP2", SHORT): (2, 780, 55),
     ("FSDP2", LONG): (22, 12600, 1250),
