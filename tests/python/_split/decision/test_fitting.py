@@ -94,12 +94,12 @@ def test_a_line_for_each_call_says_why_and_a_tiny_layer_takes_no_turn(launch):
 
 def _alone():
     lines, _ = compare("auto", cases("DDP", loops.denoising))
-    return lines, _run_job.node_size()
+    return lines, _run_job.nodes()
 
 
 def test_with_one_rank_it_only_says_so(launch):
-    (((line,), node_size),) = launch(_alone, workers=1)
-    assert "splits nothing in a single process" in line and node_size == 0
+    (((line,), nodes),) = launch(_alone, workers=1)
+    assert "splits nothing in a single process" in line and nodes == []
 
 
 def _without_a_group(value, in_worker):
@@ -148,6 +148,12 @@ def _with_value(value):
 )
 def test_a_bad_value_is_an_error(launch, value, advice):
     assert advice in launch(_with_value, value, workers=3)[0]
+
+
+@thorough
+def test_auto_does_not_span_uneven_nodes_unasked(launch):
+    for message in launch(_with_value, "auto", nodes=2, workers=3):
+        assert "consecutive ranks are 2, 1" in message and "SEQSYNC_SPLIT=auto:3" in message
 
 
 def trained(job, make):
