@@ -1,5 +1,5 @@
 cmake_minimum_required(VERSION 4.4)
-project(seqsync VERSION 0.10.0 LANGUAGES C)
+project(seqsync VERSION 0.11.0 LANGUAGES C)
 
 # This command comes only with the Python package, and so does its manual page.
 if(SKBUILD)

@@ -4,15 +4,15 @@
 #define SEQSYNC_VERSION_H
 
 #define SEQSYNC_VERSION_MAJOR 0
-#define SEQSYNC_VERSION_MINOR 10
+#define SEQSYNC_VERSION_MINOR 11
 #define SEQSYNC_VERSION_PATCH 0
-#define SEQSYNC_VERSION_STRING "0.10.0"
+#define SEQSYNC_VERSION_STRING "0.11.0"
 
 #ifdef __cplusplus
 extern "C" {
 #endif
 
-/* "0.10.0", static. Any thread. */
+/* "0.11.0", static. Any thread. */
 const char *seqsync_version(void);
 
 #ifdef __cplusplus

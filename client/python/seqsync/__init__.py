@@ -2,5 +2,5 @@
 
 from seqsync.errors import Error, SeqsyncWarning, UnsupportedError
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 __all__ = ["Error", "UnsupportedError", "SeqsyncWarning"]
