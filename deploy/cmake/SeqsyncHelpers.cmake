@@ -68,7 +68,7 @@ function(seqsync_test_cases name program)
 endfunction()
 
 # seqsync_test(name LABEL unit ... TIMEOUT 60 SOURCES test_x.c ... LINK lib ...): a cmocka program run by ctest.
-# docs/development/testing.md lists the labels. SANITIZED_CASES pattern ...: under a sanitizer, only the cases that match are run.
+# tests/README.md lists the labels. SANITIZED_CASES pattern ...: under a sanitizer, only the cases that match are run.
 # SAMPLE_CASES pattern ...: these cases of a thorough test are also the test name_sample, which is not thorough.
 function(seqsync_test name)
     cmake_parse_arguments(ARG "" "TIMEOUT" "LABEL;SAMPLE_CASES;SANITIZED_CASES;SOURCES;LINK" ${ARGN})

@@ -15,9 +15,8 @@ only `parallelize` and `rank`, as the [tutorial](../parallelize/tutorial.md) sho
 `Context`, `Step` and `Mask` form the [explicit API](../parallelize/explicit-api.md).
 
 *Collective* means that all ranks make the call, in the same order. Any call that communicates
-raises `seqsync.Error` if another rank fails or does not arrive in time. In the examples, `model`,
-`optimizer`, `dataset` and `loader` are those of your script. Where this page does not list the
-arguments, results and errors, Python's `help()` does, as in `help(seqsync.torch.verify)`.
+raises `seqsync.Error` if another rank fails or does not arrive in time. Python's `help()` has an
+example for most names, and all their arguments, results and errors: `help(seqsync.torch.verify)`.
 """
 LISTS = {"Args": "Arguments", "Raises": "Raises", "Attributes": "Attributes"}
 EXPLICIT_API = seqsync.torch.Context, seqsync.torch.Step, seqsync.torch.Mask
@@ -54,6 +53,12 @@ def sections(value):
     """The text before the first section, and the sections by title."""
     text, *rest = re.split(r"\n\n(\w+):\n(?=    )", inspect.getdoc(value))
     return text, dict(zip(rest[::2], map(textwrap.dedent, rest[1::2]), strict=True))
+
+
+def examples():
+    """The code of each docstring's example, by the name of its object."""
+    titled = {name: sections(value)[1] for _, name, value in entries()}
+    return {name: each["Example"] for name, each in titled.items() if "Example" in each}
 
 
 def items(section):
@@ -112,14 +117,13 @@ def render():
         if value in EXPLICIT_API:
             text += f"\n\n{summary(value)}"
         if name.removeprefix("seqsync.torch.") not in IN_FULL:
-            titled = {title: body for title, body in titled.items() if title == "Example"}
+            titled = {}
+        titled.pop("Example", None)
         parts.append(text)
         for title, body in titled.items():
             if title in LISTS:
                 rows = "\n".join(list_entry(term, meaning) for term, meaning in items(body))
                 parts.append(f"**{LISTS[title]}**\n{rows}")
-            elif title == "Example":
-                parts.append(f"<!-- test: run -->\n```python\n{body}\n```")
             else:
                 parts.append(f"**{title}:** {body}")
     return "\n\n".join(parts) + "\n"

@@ -9,7 +9,7 @@ Other blocks are not tested. A `c` block must quote a file, which an `sh` block 
 runs. Each `sh` block runs by itself under `bash -e -o pipefail`, in a scratch folder with links to
 the top level of the repository. The programs of build/release are in PATH, and SEQSYNC_SOCKET and
 SEQSYNC_ADMIN name an idle daemon. Each `python` block runs on two ranks; run_python.py lists the
-names that it may use without defining them.
+names that it may use without defining them. The examples of the docstrings run in the same way.
 """
 
 import os
@@ -18,11 +18,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import api
 import pytest
 
 TOP = Path(__file__).resolve().parents[2]
 PAGES = [TOP / "README.md", TOP / "tests/bench/README.md", *sorted(TOP.glob("docs/**/*.md"))]
-PAGES.append(TOP / "client/python/examples/README.md")
+PAGES += (TOP / folder / "README.md" for folder in ("client/python/examples", "deploy", "tests"))
 FENCE = re.compile(r"^(?:<!-- test: ([^\n]*) -->\n)?```(\w*)\n(.*?)^```$", re.M | re.S)
 
 
@@ -60,7 +61,8 @@ def test_shell(marker, code, tmp_path):
 @pytest.mark.slow
 def test_python(tmp_path):
     samples = {tmp_path / place: code for place, _, code in blocks("python", "run")}
-    assert samples
+    assert samples and api.examples()
+    samples |= {tmp_path / name: code for name, code in api.examples().items()}
     for path, code in samples.items():
         path.write_text(code)
     run(tmp_path, sys.executable, Path(__file__).with_name("run_python.py"), *samples)

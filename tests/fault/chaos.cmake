@@ -1,4 +1,4 @@
-# The short version; docs/development/testing.md has the full command.
+# The short version; tests/README.md has the full command.
 add_test(NAME test_chaos COMMAND ${CMAKE_CURRENT_LIST_DIR}/chaos --build ${CMAKE_BINARY_DIR}
     --faults 11 --steps 40 --rounds 1
     --kinds worker-killed worker-preempted daemon-killed worker-replaced coordinator-restarted partition

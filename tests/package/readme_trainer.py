@@ -1,27 +1,33 @@
-"""An ordinary DDP script, which readme.sh runs as the README's train.py."""
+"""An ordinary script, which readme.sh runs as the README's train.py. Under torchrun it has DDP."""
+
+import os
 
 import torch
 import torch.distributed as dist
 from torch import nn
 
 WIDTH = 32
-TOKENS = 1024, 64  # of each rank
+TOKENS = 1100, 64  # of each rank
 
 
 def main():
-    dist.init_process_group("gloo")
+    is_launched = "RANK" in os.environ
     torch.manual_seed(0)
     layer = nn.TransformerEncoderLayer(WIDTH, 2, 64, 0, activation="gelu", batch_first=True)
-    model = nn.parallel.DistributedDataParallel(nn.TransformerEncoder(layer, 2))
+    model = nn.TransformerEncoder(layer, 2)
+    if is_launched:
+        dist.init_process_group("gloo")
+        model = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for _ in range(5):
-        x = torch.randn(1, TOKENS[dist.get_rank()], WIDTH)
+        x = torch.randn(1, TOKENS[int(os.environ.get("RANK", 0))], WIDTH)
         loss = nn.functional.mse_loss(model(x), x.roll(1, 2))
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
     print(f"the last loss is {loss.item():.3f}")
-    dist.destroy_process_group()
+    if is_launched:
+        dist.destroy_process_group()
 
 
 if __name__ == "__main__":

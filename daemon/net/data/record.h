@@ -9,6 +9,14 @@
  *
  * Each tag is that of one record, with the bytes before it as associated data. The header's has no
  * plaintext, so a header is verified before it says where its payload is decrypted to.
+ *
+ * Keys are derived from a 32-byte secret by HKDF-Expand with SHA-512 and this, little-endian:
+ *
+ *     "seqsync data key" | stripe (1) | frames or acknowledgements (1) | connection (8) | epoch (8)
+ *
+ * The first 16 or 32 bytes are the key, and bytes 32 to 43 the IV. The epoch starts at 1 and
+ * advances every 65,536 messages. The nonce of message n is the IV xor 2n for its header, and the
+ * IV xor (2n + 1) for its payload.
  */
 #ifndef SEQSYNC_NET_RECORD_H
 #define SEQSYNC_NET_RECORD_H

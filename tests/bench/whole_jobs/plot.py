@@ -16,9 +16,8 @@ BARS = "without\nseqsync", "2 GPUs", "4 GPUs", "8 GPUs"
 STEPS = {
     "Llama 8B, documents up to 128k": "Llama 8B, mixed lengths up to 128k",
     "Wan 14B, mixed clips": "Wan 14B, mixed clips",
+    "Wan 1.3B, mixed clips": "Wan 1.3B, mixed clips",
 }
-# Its samples are equal, so it gains nothing and its plain run is already sorted.
-EQUAL = "Llama 8B, 10k without checkpoints", "Llama 8B, equal lengths, no checkpoints"
 RUNS = "without\nseqsync", "SEQSYNC_SPLIT\n=auto", "sorted, without\nseqsync"
 
 
@@ -47,14 +46,10 @@ def main() -> None:
         _, unit, _, *lengths = cells_of(f"`{job}`: ")
         draw(axes, f"{title}, {unit}", BARS, lengths)
     bottom.suptitle("Estimated time of a step on 8 H100s; the gray runs get unlimited memory")
-    *panels, last = bottom.subplots(1, len(STEPS) + 1, sharey=True)
+    panels = bottom.subplots(1, len(STEPS), sharey=True)
     for axes, (row, title) in zip(panels, STEPS.items(), strict=True):
         *_, with_auto, when_sorted = cells_of(row)
         draw(axes, title, RUNS, ["1", with_auto, when_sorted])
-    row, title = EQUAL
-    with_fast_host, _ = cells_of(row)[3].split(", ")
-    names = tuple(name.replace("auto", "2") for name in RUNS)
-    draw(last, title, names, ["1", with_fast_host, "1"])
     figure.savefig(FOLDER / "longest.png", dpi=110, metadata={"Software": None})
 
 

@@ -352,7 +352,7 @@ static void a_connection_without_a_password_pins_little_memory(void **state)
     close(fd);
 }
 
-/* Checks one record as docs/cluster/security.md describes it, with OpenSSL's own HKDF. */
+/* Checks one record as daemon/net/data/record.h describes it, with OpenSSL's own HKDF. */
 static void expect_documented_record(const struct frame *frame, const struct data_connection *id,
                                      uint32_t sequence, bool payload)
 {
