@@ -143,7 +143,7 @@ def beside_another_process(job):
     job.wrap()(job.batch()).sum().backward()
     cuda = ctypes.CDLL("libcuda.so.1")
     assert not cuda.cudaMalloc(ctypes.byref(ctypes.c_void_p()), ctypes.c_size_t(50 << 30))
-    with noting("GiB of other processes", "Next: Look for other processes"):
+    with noting("GiB of memory outside PyTorch's allocator", "Next: Look for other processes"):
         mebibytes(40_000)
 
 

@@ -46,9 +46,9 @@ WHOLE = {
     "native_write": "uses sqlite3.connect",
     "imported_ctypes": "uses ctypes",
     "alias_of_system": "uses system",
-    "native_in_list": "uses commands|cannot be sent",
+    "native_in_list": "uses commands",
     "native_as_default": "in a default of",
-    "native_beside_type": "may use command,|cannot be sent",
+    "native_beside_type": "may use command,",
     "open_database": "uses database.execute|Connection cannot be sent",  # by the first rank there
     "file_in_backward": "writes a file",
     "derivative": "torch.autograd.grad repeats the call",

@@ -2,7 +2,6 @@
 
 import code
 import contextlib
-import ctypes
 import dataclasses
 import functools
 import os
@@ -554,7 +553,7 @@ def open_database():
 
 def append_natively():
     """Returns a function that no patch sees."""
-    return functools.partial(ctypes.CDLL(None).system, b"echo native >>effects.txt")
+    return functools.partial(system, "echo native >>effects.txt")
 
 
 def native_in_list():
