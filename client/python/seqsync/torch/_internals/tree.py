@@ -56,7 +56,7 @@ def modules(root: nn.Module) -> Sequence[nn.Module]:
             found[module] = None
             if children := module._modules:
                 pending += reversed(children.values())
-    if any(_overrides(kind, "named_modules") for kind in set(map(type, found))):
+    if _overrides(found, "named_modules"):
         return list(root.modules())
     return list(found)
 
@@ -72,7 +72,7 @@ def named_modules(root: nn.Module, prefix: str = "") -> list[tuple[str, nn.Modul
             start = f"{path}." if path else ""
             for name, child in reversed(module._modules.items()) if module._modules else ():
                 pending.append((start + name, child))
-    if any(_overrides(kind, "named_modules") for kind in set(map(type, found))):
+    if _overrides(found, "named_modules"):
         return list(root.named_modules(prefix=prefix))
     return list(zip(found.values(), found, strict=True))
 
@@ -80,7 +80,7 @@ def named_modules(root: nn.Module, prefix: str = "") -> list[tuple[str, nn.Modul
 @_shared
 def named_parameters(root: nn.Module) -> Mapping[str, nn.Parameter]:
     """Returns each of the `parameters` under its first name."""
-    if _overrides(type(root), "named_parameters"):
+    if _overrides([root], "named_parameters"):
         return dict(root.named_parameters())
     found: dict[int, tuple[str, nn.Parameter]] = {}
     for path, module in named_modules(root):
@@ -90,8 +90,10 @@ def named_parameters(root: nn.Module) -> Mapping[str, nn.Parameter]:
     return dict(found.values())
 
 
-def _overrides(kind: type, method: str) -> bool:
-    return getattr(kind, method) is not getattr(nn.Module, method)
+def _overrides(found: Iterable[nn.Module], method: str) -> bool:
+    """Returns whether the class of any of these modules overrides `method`."""
+    original = getattr(nn.Module, method)
+    return any(getattr(kind, method) is not original for kind in set(map(type, found)))
 
 
 def modules_of_class(root: nn.Module, classes: type | tuple[type, ...]) -> list[nn.Module]:
@@ -111,7 +113,7 @@ def tensors_in(tables: Iterable[Any]) -> list[Any]:
 
 
 def _has_own_list(root: nn.Module) -> bool:
-    return _overrides(type(root), "parameters") or _overrides(type(root), "named_parameters")
+    return _overrides([root], "parameters") or _overrides([root], "named_parameters")
 
 
 def listed_tables(root: nn.Module) -> list[Any]:
