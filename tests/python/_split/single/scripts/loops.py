@@ -565,8 +565,11 @@ def native_as_default():
 
 
 def native_beside_type():
+    def is_partial(x):
+        return type(x) is functools.partial
+
     def effect(self):
-        if type(self.command) is functools.partial:
+        if is_partial(self.command):
             self.command()
 
     return with_effect(effect, command=append_natively())

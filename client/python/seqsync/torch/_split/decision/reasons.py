@@ -62,7 +62,7 @@ class Reason(enum.Enum):
     ONLY_TRAINING = _Entry(WHOLE, "it is no training call, and SEQSYNC_SPLIT_CALLS=training")
     NO_OTHER_RANKS = _Entry(WHOLE, "this process cannot reach the other ranks")
     OTHER_THREAD = _Entry(WHOLE, "it is no training call, and is outside the main thread")
-    HAS_CACHE = _Entry(WHOLE, "it gets a KV cache")
+    HAS_CACHE = _Entry(WHOLE, "it gets a KV cache", remedy="Pass use_cache=False, if you can.")
     ASKS_FOR_CACHE = _Entry(WHOLE, "it asks for a KV cache with use_cache=True", True)
     SHORT_SAMPLES = _Entry(WHOLE, "its samples are no longer than a prompt")
     NO_MODEL = _Entry(WHOLE, "it is a part of a frozen model, or has no stack of layers")

@@ -16,11 +16,13 @@ import itertools
 import sys
 import types
 from collections import deque
+from collections.abc import Iterator
 from importlib import machinery
 from typing import Any
 
 from seqsync import _extensions, _packages, _patches
 from seqsync._script_files import is_of_library
+from seqsync.torch._core.containers import SCALARS
 
 # The objects of these libraries load data, train or log. No call of a model needs them.
 _OF_PROCESS = (
@@ -33,9 +35,9 @@ _ARITHMETIC = {"torch", "seqsync", "numpy", "scipy", "numba", "triton", "cupy", 
 # These act outside the process, although they are standard or have no native code of their own.
 _ACTING = {"ctypes", "dbm", "fcntl", "mmap", "sqlite3", "syslog", "cffi_backend", "wandb"}
 _NATIVE_FILES = tuple(machinery.EXTENSION_SUFFIXES)
-_HOLDERS = list, tuple, set, frozenset, deque  # The entries of a dict are guarded one by one.
-_DEPTH_MAX = 4  # of holders within holders
-_ITEMS_MAX = 1024  # of one holder
+_CONTAINERS = list, tuple, set, frozenset, deque  # The entries of a dict are guarded one by one.
+_HOLDERS = functools.partial, *_CONTAINERS
+_ITEMS_MAX = 1024  # that are read in one holder, with those inside it
 _PATCHED = frozenset(x.name for x in _patches.outside_effects.targets if x.module == "os")
 
 
@@ -49,10 +51,10 @@ def is_code(x: object) -> bool:
     return issubclass(type(x), types.ModuleType | types.FunctionType | types.BuiltinFunctionType)
 
 
-def is_outlet(x: Any, depth: int = 0) -> bool:
+def is_outlet(x: Any) -> bool:
     kind = type(x)
-    if issubclass(kind, (functools.partial, *_HOLDERS)):
-        return depth < _DEPTH_MAX and any(is_outlet(item, depth + 1) for item in _held_by(x))
+    if issubclass(kind, _HOLDERS):
+        return _holds_outlet(x)
     if issubclass(kind, types.ModuleType):
         return is_unknown_library(str(vars(x).get("__name__")))
     if kind is types.BuiltinFunctionType:
@@ -65,11 +67,22 @@ def is_outlet(x: Any, depth: int = 0) -> bool:
     return _is_outlet_class(owner)
 
 
-def _held_by(holder: Any) -> list[object]:
+def _holds_outlet(holder: object) -> bool:
+    found = [holder]
+    for x in found:  # It grows meanwhile.
+        if issubclass(type(x), _HOLDERS):
+            found += itertools.islice(_items_of(x), max(_ITEMS_MAX - len(found), 0))
+        elif type(x) not in SCALARS and is_outlet(x):
+            return True
+    return False
+
+
+def _items_of(holder: Any) -> Iterator[object]:
+    """The container's iterator is made at its first use, so no other thread can come in between."""
     if isinstance(holder, functools.partial):
-        return [holder.func, *holder.args, *holder.keywords.values()]
-    base = next(x for x in _HOLDERS if isinstance(holder, x))  # A subclass may compute its items.
-    return list(itertools.islice(base.__iter__(holder), _ITEMS_MAX))
+        return itertools.chain([holder.func], holder.args, holder.keywords.values())
+    base = next(x for x in _CONTAINERS if isinstance(holder, x))  # A subclass may compute items.
+    return itertools.chain.from_iterable(map(base.__iter__, [holder]))
 
 
 @functools.lru_cache(maxsize=1024)

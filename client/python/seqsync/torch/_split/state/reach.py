@@ -120,7 +120,8 @@ class Reach:
         self.outlet: str | None = None  # describes a file or a logger, whose writes would last
         self.outlets: list[tuple[Any, Any, object]] = []  # for helpers; each in its table and key
         self._fixed_outlets: list[str] = []  # describes those that are in no table
-        self._names_beside_type: set[str] = set()  # in the functions that call `type`
+        self._names_beside_type: set[str] = set()  # in the libraries' functions that call `type`
+        self._script_asks_for_types = False  # Any of its values may then get there.
         self.aliases: list[str] = []  # the paths of values such as `Swish.apply`, if unpatched
         self.obstacle: str | None = None  # says what no turn can lend or undo
         self.read_by_threads: list[Place] = []  # which must not get another rank's value
@@ -177,11 +178,10 @@ class Reach:
     @property
     def unguarded_outlet(self) -> str | None:
         """Names an outlet that no stand-in can replace. None gets `type(x) is C` right."""
-        compared = (
-            str(key)
-            for _, key, x in self.outlets
-            if key in self._names_beside_type and not outlets.is_code(x)
-        )
+        names = self._names_beside_type
+        if self._script_asks_for_types:
+            names = names | self._names_of_script | self._variables
+        compared = (str(k) for _, k, x in self.outlets if k in names and not outlets.is_code(x))
         return next(itertools.chain(self._fixed_outlets, compared), None)
 
     def _note_outlet(self, table: Any, key: object, x: object) -> None:
@@ -189,6 +189,11 @@ class Reach:
             value = referent_of(x) if type(x) in _WEAK_REFERENCES else x
             if outlets.is_outlet(value):
                 self.outlets.append((table, key, x))
+
+    def _note_use_of_type(self, code: types.CodeType, home: str, names: Set[str]) -> None:
+        if script_code.asks_for_types(code):
+            self._names_beside_type.update(names, code.co_freevars)
+            self._script_asks_for_types |= script_code.is_of_script(home)
 
     def _note_fixed_outlets(self, place: str, values: Iterable[object]) -> None:
         if self._is_for_helpers and any(map(outlets.is_outlet, values)):
@@ -257,11 +262,13 @@ class Reach:
         return not self._names_in_calls.isdisjoint([name, *_QUEUE_METHODS])
 
     def _search(self) -> None:
-        while self._pending:
+        while True:
             while self._pending:
                 self._visit(*self._pending.popleft())
             for path, table, names in list(self._tables.values()):
                 self._add_names(path, table, names | self._named_attributes(table))
+            if not self._pending:
+                return
 
     def _add_if_large(self, path: str, x: object, place: Place | None = None) -> bool:
         """Adds `x` without entering it, if it is large or another thread may be changing it."""
@@ -549,8 +556,8 @@ class Reach:
             if script_code.is_of_script(home):
                 self._names_of_script |= attributes
                 self._note_fixed_outlets(f"a default of {function.__qualname__}", defaults)
-            if "type" in variables:
-                self._names_beside_type.update(variables, attributes, function.__code__.co_freevars)
+            if self._is_for_helpers and "type" in variables:
+                self._note_use_of_type(function.__code__, home, variables | attributes)
         if variables and vars(sys.modules.get(home, sys)) is function.__globals__:
             self._restricted(home, sys.modules[home]).update(variables)
         self._push(path, enumerate(defaults), 0)
