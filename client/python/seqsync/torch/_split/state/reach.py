@@ -190,9 +190,10 @@ class Reach:
             if outlets.is_outlet(value):
                 self.outlets.append((table, key, x))
 
-    def _note_use_of_type(self, code: types.CodeType, home: str, names: Set[str]) -> None:
-        if script_code.asks_for_types(code):
-            self._names_beside_type.update(names, code.co_freevars)
+    def _note_use_of_type(self, code: types.CodeType, home: str) -> None:
+        if self._is_for_helpers and script_code.asks_for_types(code):
+            variables, attributes, *_ = script_code.names_in(code)
+            self._names_beside_type.update(variables, attributes, code.co_freevars)
             self._script_asks_for_types |= script_code.is_of_script(home)
 
     def _note_fixed_outlets(self, place: str, values: Iterable[object]) -> None:
@@ -556,8 +557,7 @@ class Reach:
             if script_code.is_of_script(home):
                 self._names_of_script |= attributes
                 self._note_fixed_outlets(f"a default of {function.__qualname__}", defaults)
-            if self._is_for_helpers and "type" in variables:
-                self._note_use_of_type(function.__code__, home, variables | attributes)
+            self._note_use_of_type(function.__code__, home)
         if variables and vars(sys.modules.get(home, sys)) is function.__globals__:
             self._restricted(home, sys.modules[home]).update(variables)
         self._push(path, enumerate(defaults), 0)
