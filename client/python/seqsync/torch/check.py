@@ -31,6 +31,7 @@ from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from seqsync.torch import Context, Mask, _timing, parallelize, rank, world_size
+from seqsync.torch._core import streams
 from seqsync.torch._kernels import fused, names
 from seqsync.torch._kernels.options import Options
 from seqsync.torch._models.verification.comparison import has_tf32_products
@@ -54,6 +55,7 @@ class Case(NamedTuple):
     lengths: tuple[int, ...] = (600, 1, 90)
     context_lengths: tuple[int, ...] | None = None
     options: bool = False  # dropout, soft-capping, ALiBi and sinks, on one sequence
+    seed: int = 0  # of the dropout mask, which seqsync draws from the device's random stream
 
 
 CASES = [
@@ -84,7 +86,7 @@ CASES = [
 
 def _with_options(case: Case, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
     """Dense attention, since PyTorch's own lacks the options."""
-    options = Options(HEAD_DIM**-0.5, DROPOUT, int(torch.randint(1 << 62, ())), SOFTCAP, SLOPES)
+    options = Options(HEAD_DIM**-0.5, DROPOUT, case.seed, SOFTCAP, SLOPES)
     index = torch.arange(len(q), device=q.device)
     logits = options.logits(torch.einsum("qhd,khd->hqk", q, k), index, index)[0]
     logits = logits.masked_fill(~case.sees(index[:, None], index), -math.inf)
@@ -124,10 +126,14 @@ def _split(context: Context, case: Case, q: Tensor, k: Tensor, v: Tensor) -> Ten
         return step.gather(attention(step.shard(q), step.shard(k), step.shard(v)))
 
 
+def _keeping_random_state(device: torch.device) -> AbstractContextManager[object]:
+    return torch.random.fork_rng(devices=[device] if device.type == "cuda" else [])
+
+
 def _run(attention: Callable[..., Tensor], inputs: list[Tensor]) -> list[Tensor]:
     """The output and the gradients, from q, k, v and the output's gradient."""
     leaves = [x.detach().requires_grad_() for x in inputs[:3]]
-    with torch.random.fork_rng(devices=()):  # every run draws the same dropout mask
+    with _keeping_random_state(inputs[0].device):  # every run draws the same dropout mask
         out = attention(*leaves)
     gradients = torch.autograd.grad((out * inputs[3]).sum(), leaves)
     return [x.detach().cpu().double() for x in (out, *gradients)]
@@ -245,7 +251,9 @@ def check(device: torch.device, transport: str = "auto") -> bool:
     if rank() == 0:
         print(f"{world_size()} ranks on {device.type}, relative error against float64")
         print(f"{'mask':12}{'dtype':16}{'split':7}{'seqsync':10}one process")
-    for case in CASES:
+    with _keeping_random_state(device):
+        seed = streams.draw_seed(device)
+    for case in (x._replace(seed=seed) for x in CASES):
         queries = sum(case.lengths), HEADS, HEAD_DIM
         keys = sum(case.context_lengths or case.lengths), KV_HEADS, HEAD_DIM
         inputs = [torch.randn(size, generator=generator) for size in (queries, keys, keys, queries)]
