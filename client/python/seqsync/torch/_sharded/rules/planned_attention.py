@@ -24,6 +24,7 @@ from torch import Tensor
 from seqsync.torch._core import streams
 from seqsync.torch._core.attention.routing import Prepared, prepare_self_attention, torch_state
 from seqsync.torch._core.attention.script import ScriptAttention
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.attention import masks, scores
 from seqsync.torch._sharded.attention.masks import Keys, MaskInfo
 from seqsync.torch._sharded.attention.planning import (
@@ -260,7 +261,8 @@ class _Layer:
                 step.state, q, k, v, mask=mask, script=script, **options
             )
         step.state.check_open()
-        return self._prepared(q, k, v, sinks, script)
+        # The kernel gets this rank's rows, so the ranks must not compare its values.
+        return operand_log.paused(self._prepared, q, k, v, sinks, script)
 
     def _attend_within_margin(
         self,
