@@ -137,3 +137,10 @@ def test_the_script_sees_one_gpu(place):
     variables = variables_for(place, CPUS, "single") | {"CUDA_VISIBLE_DEVICES": "5,2"}
     output, _ = finish(place.python(body, **variables))
     assert output == "5\n"
+
+
+@pytest.mark.thorough
+def test_without_a_gpu_the_log_says_so(place):
+    body = "from torch import nn; nn.Sequential(nn.Linear(2, 2))"
+    _, log = finish(place.python(body, **variables_for(place, CPUS, "single")))
+    assert "SEQSYNC_SPLIT=single finds no GPU" in log

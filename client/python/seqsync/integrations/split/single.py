@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
+import logging
 import multiprocessing
 import os
 import re
@@ -160,6 +161,8 @@ class SingleRun(SplitRun):
         if len(others) < max(self._wanted - 1, 1):
             self.note_whole()
             warn(f"{VARIABLE}={self._value} finds only {len(others)} further GPUs; see {VISIBLE}")
+        if not (self.has_gpus or self._wanted):
+            self.report("finds no GPU, and so starts one helper on the CPU", logging.INFO)
         if others:
             self.helpers = Helpers(others)
             self._size = self.helpers.size
