@@ -349,7 +349,9 @@ def dropout():
             with mock_gpu.counting() as seen, warned() as texts:
                 out = seqsync.torch.whole(model(x))
                 (out.float() * x[:, :, None]).sum().backward()
-            assert seen["d2h"] < 1000 and not any("stages" in text for text in texts)
+            # The ranks compare a summary of `x` on the host. Staging would add K and V to that.
+            bytes_of_kv = 2 * out.numel() // 2 * torch.bfloat16.itemsize  # on each of 2 ranks
+            assert seen["d2h"] < bytes_of_kv and not any("stages" in text for text in texts)
             weights = out[0].detach().float().transpose(0, 1) * TOKENS * 0.75  # [head, query, key]
             is_kept = weights.round()
             assert_close(weights, is_kept, 2e-2)
