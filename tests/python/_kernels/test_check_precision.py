@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import seqsync
-from seqsync.torch import check, parallelize, rank, verify
+from seqsync.torch import check, parallelize, verify
 from seqsync.torch._core.step import Step
 
 pytestmark = pytest.mark.prerelease
@@ -45,12 +45,14 @@ def test_check_allows_for_tf32_only_if_it_is_on(gpus):
 
 
 class Scales(nn.Module):
+    """Plants a fault, which only a split call has."""
+
     def __init__(self, factor):
         super().__init__()
         self.factor = factor
 
     def forward(self, x):
-        return x * self.factor
+        return x if type(x) is torch.Tensor else x * self.factor
 
 
 def verified():
@@ -61,9 +63,9 @@ def verified():
         model = nn.Sequential(nn.Linear(16, 16), Scales(factor), nn.Linear(16, 16))
         return verify(parallelize(model.cuda()), lambda model: model(x).square().mean())
 
-    assert "within 1e-02" in run(1.1)
+    assert "within 1e-02" in run(1)
     with pytest.raises(seqsync.Error, match="differs from the unsplit"):
-        run(1 + rank() / 10)
+        run(1.05)
 
 
 def test_verify_allows_for_tf32(gpus):

@@ -1,5 +1,6 @@
 """Liger's kernels in a model, and on tensors that they must not overwrite."""
 
+import os
 from unittest import mock
 
 import pytest
@@ -20,6 +21,7 @@ def patched_llama(kind):
     from liger_kernel.transformers import apply_liger_kernel_to_llama
     from support.tiny_models import packed, text, tiny
 
+    os.environ["SEQSYNC_SKIP_PADDING"] = "1"
     model, reference = pair(with_noise(tiny(num_hidden_layers=1)))
     apply_liger_kernel_to_llama(model=model)  # as Trainer does, after `parallelize`
     apply_liger_kernel_to_llama(model=reference)
