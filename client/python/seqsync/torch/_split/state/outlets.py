@@ -90,6 +90,17 @@ def _is_outlet_class(kind: type) -> bool:
     return is_of_process(kind) or any(is_unknown_library(str(x.__module__)) for x in kind.__mro__)
 
 
+def is_kernel_call(x: object, user: str) -> bool:
+    """Returns whether the Python module `user` reaches its kernels through `x`, with ctypes.
+
+    bitsandbytes does that. Like any library that is built on PyTorch, it runs in each process.
+    """
+    home = x.__name__ if isinstance(x, types.ModuleType) else type(x).__module__
+    package = _packages.package_of(user)
+    is_installed = is_of_library(package) and package not in sys.stdlib_module_names
+    return home == "ctypes" and is_installed and not is_unknown_library(package)
+
+
 def is_unknown_library(module_name: str) -> bool:
     return _has_unknown_native_code(_packages.package_of(module_name))
 

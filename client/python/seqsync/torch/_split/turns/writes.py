@@ -158,10 +158,16 @@ def _stop_at_use(name: str) -> None:
         stop(f"{line} uses {name}, which could act once in each process", phases.PASSES)
 
 
+def _stop_unless_kernel(value: object, name: str) -> None:
+    """Is called by a method of a stand-in, whose caller uses the `value`."""
+    if not outlets.is_kernel_call(value, str(sys._getframe(2).f_globals.get("__name__"))):
+        _stop_at_use(name)
+
+
 def _passing_on(operation: Callable[..., Any]) -> Any:
     def method(outlet: _Outlet, /, *args: Any, **kwargs: Any) -> Any:
         value, name = object.__getattribute__(outlet, "_held")
-        _stop_at_use(name)
+        _stop_unless_kernel(value, name)
         return operation(value, *args, **kwargs)
 
     return method
@@ -180,7 +186,7 @@ class _Outlet:
         value, name = object.__getattribute__(self, "_held")
         part = getattr(value, attribute)
         if not is_scalar(part):
-            _stop_at_use(f"{name}.{attribute}")
+            _stop_unless_kernel(value, f"{name}.{attribute}")
         return part
 
     def __bool__(self) -> bool:
