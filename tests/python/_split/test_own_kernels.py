@@ -143,7 +143,7 @@ def with_an_extension(folder):
     assert compiled(torch.tensor(2.0)) == 8
 
     by_process = training_with(lambda: lambda x: powers.scale(x, os.getpid()))
-    with pytest.raises(seqsync.Error, match="scale"):
+    with pytest.raises(seqsync.Error, match="different values to the result of a hook"):
         run(by_process, "DDP")
 
 

@@ -291,4 +291,4 @@ def test_the_job_is_opened_again_after_a_full_quota(launch, tmp_path):
 
     log = launch(main)[0]
     assert log.count("opens its own job again (NO_CAPACITY") == 1
-    assert "has Gloo sum the gradients from now on" in log
+    assert "has Gloo sum the gradients while" in log
