@@ -142,8 +142,17 @@ def with_an_extension(folder):
     compiled = torch.compile(lambda x: powers.cube(x), backend="eager", fullgraph=True)
     assert compiled(torch.tensor(2.0)) == 8
 
-    by_process = training_with(lambda: lambda x: powers.scale(x, os.getpid()))
-    with pytest.raises(seqsync.Error, match="different values to the result of a hook"):
+    class Scaled(Net):
+        """Of a hook that differs, only the result is compared. So this is in `forward`."""
+
+        def forward(self, x):
+            return powers.scale(super().forward(x), os.getpid())
+
+    def by_process(job):
+        model = job.wrap(Scaled)
+        job.train(model, lambda x, _: error(model(x), x))
+
+    with pytest.raises(seqsync.Error, match="scale"):
         run(by_process, "DDP")
 
 

@@ -134,7 +134,8 @@ def counts(device, split):
                 pair.step(when=when)
             pair.check_gradients()
             totals.append(len(trips))
-        assert totals[0] == totals[1] <= 12, (when, totals)
+        # The comparison of the operands adds one to each pass.
+        assert totals[0] == totals[1] <= 12 + 2, (when, totals)
         last_exchange = max(i for i, name in enumerate(launched) if name == "alltoall_base")
         assert launched[:last_exchange].count("allreduce") >= 2 + 3, "few buckets overlap"
 
