@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import copy
+import dataclasses
 import fnmatch
 import functools
 import math
@@ -24,7 +25,6 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -48,7 +48,8 @@ SINKS = torch.linspace(-1, 3, HEADS)
 LEAST_LIMIT = 1e-5  # of an error, since long sums in float32 depend on their order
 
 
-class Case(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class Case:
     name: str
     mask: Mask
     sees: Callable[[Tensor, Tensor], Tensor]  # of query and key positions
@@ -253,7 +254,7 @@ def check(device: torch.device, transport: str = "auto") -> bool:
         print(f"{'mask':12}{'dtype':16}{'split':7}{'seqsync':10}one process")
     with _keeping_random_state(device):
         seed = streams.draw_seed(device)
-    for case in (x._replace(seed=seed) for x in CASES):
+    for case in (dataclasses.replace(x, seed=seed) for x in CASES):
         queries = sum(case.lengths), HEADS, HEAD_DIM
         keys = sum(case.context_lengths or case.lengths), KV_HEADS, HEAD_DIM
         inputs = [torch.randn(size, generator=generator) for size in (queries, keys, keys, queries)]
