@@ -253,6 +253,23 @@ def test_model_calls_in_any_order(ranks):
     ranks(parallelized, nodes=2, workers=3)
 
 
+def left_padding_with_dropout():
+    """On PyTorch 2.4, transformers lets padded queries see all keys when it builds the mask."""
+    batch = text(2, 40, left=(0, 5))
+    grads = []
+    for reentrant in CHECKPOINTS:
+        model = tiny(attention_dropout=0.2)
+        set_checkpoints(seqsync.torch.parallelize(model), reentrant)
+        model(**batch).loss.backward()
+        grads.append(gradient(model))
+        assert_close(grads[-1], grads[0])
+
+
+@pytest.mark.oldest
+def test_a_checkpoint_repeats_attention_on_the_same_route(ranks):
+    ranks(left_padding_with_dropout)
+
+
 def many_calls():
     context = Context(nn.Module())
     x = torch.randn(4, 1, 2, requires_grad=True)

@@ -15,7 +15,7 @@ of a call prepares all that, and later ones with the same mask, placements and o
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
 import torch
@@ -39,7 +39,9 @@ from seqsync.torch._sharded.attention.planning import (
 from seqsync.torch._sharded.call import MIN_TOKENS, SplitCall, running
 from seqsync.torch._sharded.placement import Placement, Split
 from seqsync.torch._sharded.tensor import (
+    Sharded,
     SplitTensor,
+    current,
     from_local,
     full_tensor,
     is_split,
@@ -67,6 +69,19 @@ def keys_of(call: SplitCall, mask: Tensor | None, tokens: int, causal: bool) -> 
     if was_converted or mask.shape[-1] != tokens:
         return None
     return mask_info.keys()
+
+
+def again_if_built(mask: object, attempt: Callable[[], Tensor | None]) -> Tensor | None:
+    """Returns the result of `attempt`. If that declines a deferred `mask`, it gets the built one.
+
+    The other routes would build the mask too, and a checkpoint's recomputation would then plan by
+    its values. Those can differ from its description, but both passes must take the same route.
+    """
+    out = attempt()
+    if out is None and type(mask) is Sharded and mask.mask_info and running.call:
+        current(mask)
+        return attempt()
+    return out
 
 
 def can_plan(q: Tensor, k: Tensor, v: Tensor) -> bool:

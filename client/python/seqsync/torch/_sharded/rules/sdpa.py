@@ -31,6 +31,7 @@ from seqsync.torch._sharded.operators import Function, Op, rule
 from seqsync.torch._sharded.placement import NOBODY
 from seqsync.torch._sharded.rules.labels import Labels, choose, run_with_choice, start_split
 from seqsync.torch._sharded.rules.planned_attention import (
+    again_if_built,
     attend,
     can_plan,
     keys_of,
@@ -109,12 +110,15 @@ def _by_plan(
         return None
     if not any(map(_asks_for_plan, (q, k, v))):
         return None
-    keys = keys_of(op.call, mask, q.shape[TOKENS], causal=bool(options.get("is_causal")))
     dropout = options.get("dropout_p") or 0
     script = _SdpaCall(op, options, has_dense_mask=mask is not None)
-    return attend(
-        op.call, q, k, v, keys, script=script, scale=options.get("scale"), dropout=dropout
-    )
+
+    def attempt() -> Tensor | None:
+        keys = keys_of(op.call, mask, q.shape[TOKENS], causal=bool(options.get("is_causal")))
+        scale = options.get("scale")
+        return attend(op.call, q, k, v, keys, script=script, scale=scale, dropout=dropout)
+
+    return again_if_built(mask, attempt)
 
 
 def _run_local(
