@@ -185,10 +185,8 @@ class Reach:
         return next(itertools.chain(self._fixed_outlets, compared), None)
 
     def _note_outlet(self, table: Any, key: object, x: object) -> None:
-        if self._is_for_helpers:
-            value = referent_of(x) if type(x) in _WEAK_REFERENCES else x
-            if outlets.is_outlet(value):
-                self.outlets.append((table, key, x))
+        if outlets.is_outlet(referent_of(x) if type(x) in _WEAK_REFERENCES else x):
+            self.outlets.append((table, key, x))
 
     def _note_use_of_type(self, code: types.CodeType, home: str) -> None:
         if self._is_for_helpers and script_code.asks_for_types(code):
@@ -390,7 +388,8 @@ class Reach:
                     self.objects[f"{path}.{name}"] = hooks
                     self.hook_counts[f"{path}.{name}"] = len(hooks)
                     self._push(f"{path}.{name}", enumerate(list(hooks.values())), 0)
-                    self._note_fixed_outlets("a hook", list(hooks.values()))
+                    if self._is_for_helpers:
+                        self._note_fixed_outlets("a hook", list(hooks.values()))
                 elif hooks is not None and name.endswith("hooks"):
                     self.without_hooks[f"{path}.{name}"] = hooks
             if type(module) not in self._module_classes:
@@ -417,7 +416,8 @@ class Reach:
                     self._seen.add(id(x))
                     self.objects[f"{path}.{key}"] = x
             elif self._add_if_large(f"{path}.{key}", x, (path, key)):
-                self._note_outlet(table, key, x)
+                if self._is_for_helpers:
+                    self._note_outlet(table, key, x)
             elif _can_be_sent(x) and not is_parent(f"{path}.{key}", self._as_large):
                 self._add_data(path, key, x)
             elif type(x) is Tensor and is_data(x):
@@ -425,7 +425,8 @@ class Reach:
             else:
                 if sizes.can_be_copied(x):
                     self.shapes[f"{path}.{key}"] = _shape_of(x)
-                self._note_outlet(table, key, x)
+                if self._is_for_helpers:
+                    self._note_outlet(table, key, x)
                 self._pending.append((f"{path}.{key}", x, depth + 1))
 
     def _add_data(self, path: str, key: object, x: object) -> None:
