@@ -66,6 +66,7 @@ class NamesAmong(Names):
 
 
 _TABLES = dict, Names
+_PLAIN = dict, list, OrderedDict
 _BLOCK = 128  # dicts
 _DROPPED_MAX = 16  # if more items leave a window, its edit replaces all
 
@@ -121,7 +122,7 @@ def _read_opaque(x: Any) -> Any:
 
 def holds(x: Any, contents: Any) -> bool:
     """Returns whether the container `x` has the very objects of `contents`, in their order."""
-    now = x if type(x) in (dict, list, OrderedDict) else read(x)
+    now = x if type(x) in _PLAIN else read(x)
     if len(now) != len(contents):
         return False
     try:
@@ -143,6 +144,10 @@ def changed(containers: list[Any], contents: list[Any]) -> Iterator[int]:
         block = dicts[start : start + _BLOCK]
         if not _all_hold([containers[i] for i in block], [contents[i] for i in block]):
             suspects += block
+    # Many are empty, as a module's table of buffers usually is.
+    suspects = [
+        i for i in suspects if type(containers[i]) not in _PLAIN or containers[i] or contents[i]
+    ]
     return (i for i in sorted(suspects) if not holds(containers[i], contents[i]))
 
 
