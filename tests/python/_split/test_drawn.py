@@ -104,6 +104,7 @@ def compare_by_position(folder, cases):
 
 
 @thorough
+@pytest.mark.cases(prerelease=["44-True-trainer"])
 @pytest.mark.parametrize("kind", ["trainer"])
 @pytest.mark.parametrize("first, restarts", [(40, False), (44, True)])
 def test_a_long_batch_at_each_position_of_a_step(launch, drivers, tmp_path, first, restarts):

@@ -159,6 +159,7 @@ def test_one_all_reduce_has_the_gradients_of_all_turns(launch):
 
 
 @thorough
+@pytest.mark.cases(prerelease=["4"])
 @pytest.mark.parametrize("size", [2, 4])
 def test_loops(launch, size):
     once = (

@@ -53,6 +53,7 @@ def turn_over_plain_call(folder, wrap):
     return calls_of_steady_step(wrap) / dist.get_world_size() / plain
 
 
+@pytest.mark.cases(prerelease=["with_lora-7.2"])
 @pytest.mark.parametrize("wrap, bound", [(with_fsdp, 3.6), (with_lora, 7.2)])
 def test_python_calls_of_a_turn(gpus, tmp_path, wrap, bound):
     """The bounds leave a tenth for the polling of background threads on a busy machine.

@@ -178,7 +178,7 @@ def test_other_ways_to_train_are_the_same(compare, place, kind):
     assert [step["batches"] for step in report_in(place)["runs"][1]["steps"]] == [2, 2, 2]
 
 
-@pytest.mark.cases(prerelease=["ddp", "fsdp"])
+@pytest.mark.cases(prerelease=["fsdp", "zero"])
 @pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["ddp", "fsdp", "zero"])
@@ -197,7 +197,7 @@ def test_other_dropout_masks_lead_to_runs_without_dropout(compare, place):
     assert report["judged_runs"][1]["steps"][0]["gradient_difference"] < 1e-5
 
 
-@pytest.mark.cases(prerelease=["own-step"])
+@pytest.mark.cases(prerelease=["own-step", "cache-and-fault"])
 @pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.parametrize(

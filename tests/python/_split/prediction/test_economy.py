@@ -6,6 +6,7 @@ from support.split.economy import Case
 pytestmark = [pytest.mark.slow, pytest.mark.thorough]
 
 
+@pytest.mark.cases(prerelease=["unet-tight"])
 @pytest.mark.parametrize(
     "family, setting",
     [("whisper", "roomy"), ("unet", "tight"), ("step_number", "tight"), ("parts", "roomy")],

@@ -58,6 +58,9 @@ def check(train, job):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", seeds_from(0, 4))
+@pytest.mark.parametrize(
+    "seed",  # The job of seed 2 takes five times as long as another.
+    [pytest.param(x, marks=[pytest.mark.prerelease] * (x == 2)) for x in seeds_from(0, 4)],
+)
 def test_a_drawn_job_finishes(train, seed):
     check(train, TightJob.draw(seed))
