@@ -102,7 +102,7 @@ def is_of_seqsync(frame: FrameType) -> bool:
 
 
 def is_skipped(frame: FrameType) -> bool:
-    """It runs for each frame below every model call, and so does without `package_of`."""
+    """Returns whether a message skips `frame`. It runs often, so it calls no helper."""
     return str(frame.f_globals.get("__name__")).partition(".")[0] in SKIPPED_FRAMES
 
 

@@ -26,7 +26,7 @@ class Cause(NamedTuple):
     is_gather: bool = False
 
 
-# In the script, those two losses run on blocks of logits. Inside the model, KL needs a whole shard.
+# In the script, a KL divergence runs on blocks of logits. Inside the model, it needs a whole shard.
 MOVE_THE_LOSS = (
     "compute the loss inside the model's forward method, unless it is a cross-entropy or a KL "
     "divergence of logits"

@@ -120,7 +120,7 @@ class Reach:
         self.outlet: str | None = None  # describes a file or a logger, whose writes would last
         self.outlets: list[tuple[Any, Any, object]] = []  # for helpers; each in its table and key
         self._fixed_outlets: list[str] = []  # describes those that are in no table
-        self._names_beside_type: set[str] = set()  # in the libraries' functions that call `type`
+        self._names_beside_type: set[str] = set()  # named by the functions that call `type`
         self._script_asks_for_types = False  # Any of its values may then get there.
         self.aliases: list[str] = []  # the paths of values such as `Swish.apply`, if unpatched
         self.obstacle: str | None = None  # says what no turn can lend or undo
@@ -177,7 +177,7 @@ class Reach:
 
     @property
     def unguarded_outlet(self) -> str | None:
-        """Names an outlet that no stand-in can replace. None gets `type(x) is C` right."""
+        """Names an outlet that no stand-in can replace, such as one that `type(x)` could see."""
         names = self._names_beside_type
         if self._script_asks_for_types:
             names = names | self._names_of_script | self._variables
@@ -196,7 +196,7 @@ class Reach:
 
     def _note_fixed_outlets(self, place: str, values: Iterable[object]) -> None:
         if self._is_for_helpers and any(map(outlets.is_outlet, values)):
-            self._fixed_outlets.append(f"native code or an object of the process in {place}")
+            self._fixed_outlets.append(f"native code or a logger, loader or optimizer in {place}")
 
     def _find_unread_containers(self) -> None:
         reads_tables = "vars" in self._variables or "__dict__" in self._names_in_calls
