@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -23,7 +24,13 @@ from torch.nn import functional as F
 
 from seqsync._patching import patched
 from seqsync.torch import pickles
-from seqsync.torch._internals.compat import CALL_METHOD, hooks_of, uncompiled, unrecorded
+from seqsync.torch._internals.compat import (
+    CALL_METHOD,
+    hooks_of,
+    in_backward,
+    uncompiled,
+    unrecorded,
+)
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.transformers import padding, script_code, sources
 from seqsync.torch._models.transformers.attention_functions import has_holes
@@ -34,7 +41,7 @@ from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.reporting import attention_memory
 from seqsync.torch._sharded.reporting.observer import observe
 from seqsync.torch._sharded.rules.planned_attention import attend
-from seqsync.torch._sharded.tensor import full_tensor
+from seqsync.torch._sharded.tensor import Sharded, full_tensor
 
 if TYPE_CHECKING:
     from transformers.models.bloom.modeling_bloom import BloomAttention
@@ -171,7 +178,7 @@ def forward(
     call = running.call
     if call is None or not args:
         return original(*args, **kwargs)
-    keys = _keys(call, kwargs.get("attention_mask"))
+    keys = _keys(call, _mask_info(call, module, kwargs.get("attention_mask")))
     replacement = replacement_for(module)
     if keys is None or replacement is None:
         return original(*args, **kwargs)
@@ -202,15 +209,26 @@ def _attend(
     )
 
 
-def _keys(call: SplitCall, mask: object) -> Keys | None:
+def _mask_info(call: SplitCall, module: nn.Module, mask: object) -> MaskInfo | None:
+    """Returns the description of a deferred `mask`, as the module's forward pass has found it.
+
+    Later code may have built the mask, but a checkpoint's recomputation must take the same route.
+    """
+    if type(mask) is not Sharded:
+        return None
+    key = "mask of ALiBi", id(module), id(mask)
+    reference, first = call.memo(key, lambda: (weakref.ref(mask), mask.mask_info))
+    return first if in_backward() and reference() is mask else mask.mask_info
+
+
+def _keys(call: SplitCall, mask_info: MaskInfo | None) -> Keys | None:
     """Returns the keys of each query, if the running model and its mask allow planning."""
     scope = running.scope
     if not isinstance(scope, ModelScope) or scope.shared.needs_weights:
         return None
     if scope.shared.fills_cache:  # which only the module's own code updates
         return None
-    mask_info = getattr(mask, "mask_info", None)
-    if not isinstance(mask_info, MaskInfo) or is_bypassed():
+    if mask_info is None or is_bypassed():
         return None
     keys = mask_info.keys()
     if keys is None:
