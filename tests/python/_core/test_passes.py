@@ -270,32 +270,47 @@ def test_a_checkpoint_repeats_attention_on_the_same_route(ranks):
     ranks(left_padding_with_dropout)
 
 
-def mask_that_is_built_late(kind):
-    """A hook reads the mask after all layers have run on its description."""
-    batch = text(2, 40, right=(0, 5))
-    grads = []
-    for reentrant in CHECKPOINTS:
-        model = tiny(kind, attention_dropout=0.2)
-        layers = next(x for x in model.modules() if isinstance(x, nn.ModuleList))
-        masks = []
-        layers[0].register_forward_pre_hook(
-            lambda _, args, kwargs, seen=masks: seen.append(kwargs["attention_mask"]),
-            with_kwargs=True,
-        )
-        model.base_model.register_forward_hook(lambda *_, seen=masks: read(seen[0]))
-        set_checkpoints(seqsync.torch.parallelize(model), reentrant)
-        model(**batch).loss.backward()
-        grads.append(gradient(model))
-        assert_close(grads[-1], grads[0])
+def gradient_after(use, kind, reentrant):
+    """A hook passes the mask to `use`, after all layers have run on its description."""
+    model = tiny(kind, attention_dropout=0.2)
+    layers = next(x for x in model.modules() if isinstance(x, nn.ModuleList))
+    masks = []
+    layers[0].register_forward_pre_hook(
+        lambda _, args, kwargs: masks.append(kwargs["attention_mask"]), with_kwargs=True
+    )
+    model.base_model.register_forward_hook(lambda *_: use(masks[0]))
+    set_checkpoints(seqsync.torch.parallelize(model), reentrant)
+    model(**text(2, 40, right=(0, 5))).loss.backward()
+    return gradient(model)
 
 
 def read(mask):
     assert mask.float().clamp(-1, 1).sum().isfinite()
 
 
-@pytest.mark.parametrize("kind", ["llama", "bloom"])
+def clear(mask):
+    mask.zero_()
+
+
+def mask_that_is_built_late(kind):
+    expected, *others = (gradient_after(read, kind, reentrant) for reentrant in CHECKPOINTS)
+    for actual in others:
+        assert_close(actual, expected)
+
+
+@pytest.mark.parametrize("kind", ["llama", "bloom", "mpt"])
 def test_so_it_does_if_later_code_builds_the_mask(ranks, kind):
     ranks(mask_that_is_built_late, kind)
+
+
+def mask_that_is_changed_late(reentrant):
+    with pytest.raises(seqsync.UnsupportedError, match="mask of BloomAttention has changed"):
+        gradient_after(clear, "bloom", reentrant)
+
+
+@pytest.mark.parametrize("reentrant", [True, False])
+def test_alibi_refuses_a_mask_that_later_code_changes(ranks, reentrant):
+    ranks(mask_that_is_changed_late, reentrant)
 
 
 def many_calls():

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from seqsync._patching import patched
+from seqsync.errors import UnsupportedError
 from seqsync.torch import pickles
 from seqsync.torch._internals.compat import (
     CALL_METHOD,
@@ -217,8 +218,16 @@ def _mask_info(call: SplitCall, module: nn.Module, mask: object) -> MaskInfo | N
     if type(mask) is not Sharded:
         return None
     key = "mask of ALiBi", id(module), id(mask)
-    reference, first = call.memo(key, lambda: (weakref.ref(mask), mask.mask_info))
-    return first if in_backward() and reference() is mask else mask.mask_info
+    first = call.memo(key, lambda: (weakref.ref(mask), mask.mask_info, mask.compute))
+    reference, mask_info, build = first
+    if mask.mask_info or not (build and in_backward() and reference() is mask):
+        return mask.mask_info
+    if not unrecorded(torch.equal)(full_tensor(mask), build()):
+        raise UnsupportedError(
+            f"the attention mask of {type(module).__name__} has changed in place since that layer "
+            "ran, and a checkpoint would read it again; change a clone of the mask"
+        )
+    return mask_info
 
 
 def _keys(call: SplitCall, mask_info: MaskInfo | None) -> Keys | None:
