@@ -43,7 +43,7 @@ def drivers(request, kind):
     [
         pytest.param("pytorch", 2, 2, 3, marks=oldest),
         pytest.param("pytorch", 3, 3, 6, marks=prerelease),
-        pytest.param("pytorch", 4, 2, 6, marks=thorough),
+        pytest.param("pytorch", 4, 2, 6, marks=prerelease),
         pytest.param("zero", 2, 2, 5, marks=[prerelease, with_frameworks]),
     ],
 )

@@ -53,8 +53,8 @@ def test_a_right_run_is_the_same_and_its_report_is_fit_to_send(compare, place, c
     assert not re.search("/|trainer|a-secret", json.dumps(report))
 
 
-@pytest.mark.thorough
 @pytest.mark.slow
+@pytest.mark.prerelease
 def test_a_codec_is_measured_in_a_run_of_its_own(start, finish, place):
     place.environment["SEQSYNC_DAEMON_SUMS"] = "int8"
     output = finish(start(*TORCHRUN, TRAINER), 0)
@@ -82,7 +82,7 @@ def test_auto_is_checked_on_batches_that_fit(start, finish, place, split, option
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_auto_says_how_many_batches_would_fit_on_gpus(start, finish, place):
     place.environment["CUDA_VISIBLE_DEVICES"] = "0,1"
     output = finish(start(*TORCHRUN, TRAINER, "cuda", under=[MOCK_GPUS], split="auto"), 0)
@@ -148,9 +148,7 @@ def test_samples_from_a_split_encoder_are_judged_by_the_numbers(start, finish):
     assert "The samples are not bitwise equal" in output and "second plain run" not in output
 
 
-@pytest.mark.cases(prerelease=["right", "hidden-fault", "half", "hidden-in-half", "strict"])
 @pytest.mark.slow
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "options, status, pattern",
     [
@@ -163,6 +161,7 @@ def test_samples_from_a_split_encoder_are_judged_by_the_numbers(start, finish):
     ],
     ids=["right", "fault", "hidden-fault", "half", "hidden-in-half", "strict"],
 )
+@pytest.mark.prerelease
 def test_amplified_rounding_is_told_from_a_fault(start, finish, options, status, pattern):
     process = start(*TORCHRUN, X_VECTOR, *options.split(), options=["--steps=5"])
     assert re.search(pattern, finish(process, status))

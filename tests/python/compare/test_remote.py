@@ -167,8 +167,8 @@ def compare_trainer(start, finish, place, *trackers):
 
 
 @pytest.mark.slow
-@pytest.mark.thorough
 @pytest.mark.oldest
+@pytest.mark.prerelease
 def test_a_trainer_that_pushes_gets_its_verdict(start, finish, place, requests):
     """Trainer would raise an error for Azure ML, which is not installed."""
     assert "SAME" in compare_trainer(start, finish, place, "azure_ml")

@@ -105,7 +105,7 @@ def with_trainer(folder, added):
     }
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_trainer(launch_with_line):
     compare(launch_with_line, with_trainer)
 

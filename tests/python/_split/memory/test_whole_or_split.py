@@ -160,7 +160,7 @@ def check_peaks(folder):
     assert PROBES["own tokens"] < 0.6 * PROBES["tokens"]
 
 
-@pytest.mark.thorough
+@pytest.mark.prerelease
 def test_a_cache_raises_no_peak(gpus, tmp_path):
     gpus(check_peaks, tmp_path, env=WITHOUT_VALUES)
 
