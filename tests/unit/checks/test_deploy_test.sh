@@ -82,6 +82,7 @@ for preset in release asan; do
     done >"build/$preset/CTestTestfile.cmake"
 done
 echo 'set_tests_properties(one PROPERTIES LABELS full-size)' >>build/release/CTestTestfile.cmake
+echo 'set_tests_properties(one_more PROPERTIES LABELS thorough)' >>build/release/CTestTestfile.cmake
 echo 'set_tests_properties(one_more PROPERTIES LABELS slow)' >>build/asan/CTestTestfile.cmake
 cat >.cache/test-venv/bin/pytest <<'END'
 #!/bin/bash
@@ -123,6 +124,9 @@ expect_run() {
             python_lint; do
             eval "$name() { check $name ./probe ${name#part_}; }"
         done
+        changed() { [ -z "${c_is_as_released-}" ]; }
+        has_gpu() { false; }
+        last_release() { echo 1234567; }
         cpu_prepare() { :; }
         package_prepare() { :; }
         package_build() { :; }
@@ -139,7 +143,10 @@ expect_run() {
 
 expect_run '' failed 64 ''
 expect_run 'release-one second test_b' '' 1 \
-    'build-release check first release-one release-one_more second test_a test_b'
+    'build-release check first release-one second test_a test_b'
+for name in release pytest 'build release' 'in all'; do
+    grep -qE "^ +[0-9]+ $name\$" out || { cat out && echo "no CPU time of: $name" >&2 && exit 1; }
+done
 expect_run 'test_b' failed 1 'build-release release-one second test_b'
 expect_run '' failed 0 'build-release test_b'
 expect_run '' failed 0 ''
@@ -154,6 +161,14 @@ expect_run 'lint python_lint test_costly asan-one' all 1 "asan-one build-asan-qu
 older oldest python_lint release-one release-one_more second style test_a test_b test_costly"
 expect_run '' failed 0 'asan-one build-asan-quick build-release lint python_lint test_costly'
 
+# If C is as in the last release, CI leaves out the thorough C tests and ASan, and says so.
+c_is_as_released=yes expect_run '' all 0 "build-release check first lint \
+older oldest python_lint release-one second style test_a test_b test_costly"
+grep -q '^skipped: the thorough C tests.*1234567' out
+expect_run '' 'all --base no-commit' 64 ''
+expect_run '' gpu 69 ''
+grep -q 'needs an NVIDIA GPU' out
+
 # The set of a release has all of those, and repeats a test at the size at which it failed.
 expect_run 'package test_prerelease' prerelease 1 "asan-one asan-one_more build-asan build-fuzz build-release \
 build-tsan check compilers cpu debian13 first fuzz lint older oldest oldest-prerelease package python_lint \
@@ -166,7 +181,7 @@ echo 'all *' >build/test-logs/failed
 expect_run '' failed 0 "asan-one build-asan-quick build-release check first lint \
 older oldest python_lint release-one release-one_more second style test_a test_b test_costly"
 
-expect_run test_a quick 1 'build-release check release-one release-one_more style test_a test_b'
+expect_run test_a quick 1 'build-release check release-one style test_a test_b'
 expect_run '' failed 0 'build-release test_a'
 
 # A failed build keeps all tests of its part pending.
@@ -178,3 +193,34 @@ expect_run asan-one failed 1 'asan-one asan-one_more build-asan'
 expect_run 'asan-one asan-one_more' asan 1 'asan-one asan-one_more build-asan'
 sed -i /one_more/d build/asan/CTestTestfile.cmake
 expect_run '' failed 1 'asan-one build-asan'
+
+# What counts as a change of C, in a scratch repository.
+mkdir -p "$tmp"/repository/{deploy,docs,daemon,client/python}
+cd "$tmp/repository"
+cp "$top/deploy/test" deploy
+touch daemon/{a.c,README.md} client/python/a.py
+git init --quiet
+git add .
+git -c user.name=test -c user.email=test@localhost commit --quiet --message release
+printf '| 0.2.0 | | 2 |\n| 0.1.0 | %s | 1 |\n' "$(git rev-parse --short HEAD)" >docs/changelog.md
+
+# expect_change FILE yes|no
+expect_change() {
+    local got
+    echo edit >>"$1"
+    got=$(
+        set +eu
+        # shellcheck source=/dev/null
+        . deploy/test
+        base=$(last_release)
+        changed "${c_paths[@]}" && echo yes || echo no
+    )
+    git checkout --quiet .
+    git clean --quiet --force daemon client
+    [ "$got" = "$2" ] || { echo "is $1 a change of C? got $got" >&2 && exit 1; }
+}
+
+expect_change daemon/a.c yes
+expect_change daemon/new.h yes
+expect_change daemon/README.md no
+expect_change client/python/a.py no
