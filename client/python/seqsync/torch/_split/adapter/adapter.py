@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import os
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -196,7 +197,13 @@ def adapter_for(module: nn.Module, size: int, memory_options: MemoryOptions) -> 
     adapter = Adapter.of(inner) or next(iter(Adapter.containing([inner])), None)
     if adapter is None:
         # Whatever averages the gradients without turns also does so with them.
-        context = PlainRunContext(inner, same_rng=False, average_gradients=False, cp_size=size)
+        context = PlainRunContext(
+            inner,
+            same_rng=False,
+            average_gradients=False,
+            cp_size=size,
+            transport=os.environ.get("SEQSYNC_TURNS_TRANSPORT", "auto"),
+        )
         memory_options.apply(context)
         adapter = TurnAdapter(context)
         install_adapter(adapter)
