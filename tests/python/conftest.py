@@ -11,46 +11,64 @@ import itertools
 import multiprocessing
 import multiprocessing.connection
 import os
+import shlex
 import subprocess
 import sys
+import tempfile
 import time
 import traceback
 import warnings
+from pathlib import Path
 
 import mock_gpu
 import pytest
+import real_gpu
+from suite import script_server, warm
+from suite.outcomes import Outcome
 from suite.server import Server
-from support.processes import Place
+from support.processes import TORCHRUN, Place, line
 
 from seqsync import SeqsyncWarning, _library, _session
 
+USERS_ENVIRONMENT = dict(os.environ)
 # Neither a thread pool nor a CUDA context survives a fork.
 os.environ.update(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false")
 if "MOCK_GPU_BUILD" not in os.environ:
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
 
 DEADLINE_SECONDS = 600
-# What most ranks would import at its first use.
-PRELOAD = [
-    "seqsync.torch",
-    "torch._dynamo",
-    "torch.distributed.fsdp",
-    "transformers.models.llama.modeling_llama",
-    "transformers.models.auto.modeling_auto",
-]
+GPU_ROUTE = {"SEQSYNC_TURNS_TRANSPORT": "device"}
 # Holds the daemons of `seqctl run` until the test closes the pipe.
 HOLD = 'echo "$RANK $SEQSYNC_SOCKET"; cat "$0"'
 
 
+def pytest_addoption(parser):
+    group = parser.getgroup("real GPUs")
+    group.addoption("--real-gpus", action="store_true", help="run the tests for GPUs on real ones")
+    group.addoption("--gpu-minutes", type=float, default=8, help="after which no test starts (8)")
+    group.addoption("--gpu-report", type=Path, default=Path("out/gpu-report.json"), metavar="FILE")
+
+
 def pytest_configure(config):
     config.addinivalue_line("markers", "xdist_group: run by one worker, if xdist is in use")
+    if config.getoption("--real-gpus"):
+        importlib.import_module("real_gpu.plugin").configure(config, USERS_ENVIRONMENT)
+
+
+def pytest_ignore_collect(collection_path, config):
+    is_for_real_gpus = collection_path == Path(real_gpu.__file__).parent
+    return (is_for_real_gpus and not config.getoption("--real-gpus")) or None
 
 
 def _mark_named_case(item):
-    """`@pytest.mark.cases(prerelease=["4"])` marks the test's case with that id."""
+    """`@pytest.mark.cases(prerelease=["4"])` marks the test's case with that id, and
+    `cases(in_ci=["2"])` marks all others `prerelease`."""
     for mark in item.iter_markers("cases"):
         for name, ids in mark.kwargs.items():
-            if item.callspec.id in ids:
+            is_named = item.callspec.id in ids
+            if name == "in_ci" and not is_named:
+                item.add_marker("prerelease")
+            elif name != "in_ci" and is_named:
                 item.add_marker(name)
 
 
@@ -66,13 +84,23 @@ def pytest_pycollect_makeitem(name):
     return items
 
 
+def _uses_gpus(item):
+    """A test of a script for one GPU has a parameter `machine` in place of the fixture."""
+    machine = item.callspec.params.get("machine") if hasattr(item, "callspec") else None
+    return "gpus" in item.fixturenames or getattr(machine, "has_gpus", False)
+
+
 @pytest.hookimpl(tryfirst=True)  # before xdist reads the groups, and -m the markers
 def pytest_collection_modifyitems(items):
     """Slow tests go first, so that xdist's workers end at about the same time. One worker runs all
-    tests on mock GPUs, whose server is slow to start."""
+    tests on mock GPUs, and one all forked scripts, since their servers are slow to start."""
     for item in items:
-        if "gpus" in item.fixturenames:
+        if _uses_gpus(item):
+            item.add_marker("gpu")
+        if "gpus" in item.fixturenames and not real_gpu.found():
             item.add_marker(pytest.mark.xdist_group("gpus"))
+        if "forked_python" in item.fixturenames:
+            item.add_marker(pytest.mark.xdist_group("scripts"))
         _mark_named_case(item)
     items.sort(key=lambda item: not item.get_closest_marker("slow"))
 
@@ -80,8 +108,7 @@ def pytest_collection_modifyitems(items):
 def fork(stack, main, *arguments):
     """Runs `main(pipe, *arguments)` in a child that ends with `stack`. Returns the child and the
     pipe's reading end."""
-    for name in PRELOAD:
-        importlib.import_module(name)
+    warm.in_parent()
     processes = multiprocessing.get_context("fork")
     ours, theirs = processes.Pipe(duplex=False)
     child = processes.Process(target=main, args=(theirs, *arguments))
@@ -110,6 +137,7 @@ def _take_warnings_of_other_versions():
 
 def _rank_main(pipe, environment, function, arguments):
     os.environ.update(environment)
+    warm.in_child()
     # seqsync prepares for compiled layers once a process has called torch.compile, as the parent
     # may have. A rank should not depend on the tests that ran before it.
     if dynamo := sys.modules.get("torch._dynamo.eval_frame"):
@@ -117,9 +145,12 @@ def _rank_main(pipe, environment, function, arguments):
         sys.modules["torch._dynamo.utils"].counters.clear()  # tests count their own graphs
     _take_warnings_of_other_versions()
     try:
-        outcome = True, function(*arguments)
+        outcome = Outcome(function(*arguments))
+    except pytest.skip.Exception as skip:
+        pipe.send(Outcome(skip=skip.msg))  # before another rank can report the loss of this one
+        return
     except BaseException as error:
-        outcome = False, traceback.format_exc()
+        outcome = Outcome(failure=traceback.format_exc())
         for session in list(_session._open):
             session.abort(error)
     for session in list(_session._open):
@@ -148,7 +179,7 @@ def _daemons(nodes, workers, fifo, *options):
             os.unlink(fifo)
 
 
-def run_ranks(folder, function, *arguments, nodes=1, workers=2, env=()):
+def run_ranks(folder, function, *arguments, nodes=1, workers=2, env=(), seconds=None):
     with (
         _daemons(nodes, workers, folder / "hold") as sockets,
         contextlib.ExitStack() as stack,
@@ -159,27 +190,31 @@ def run_ranks(folder, function, *arguments, nodes=1, workers=2, env=()):
             environment.update(RANK=str(rank), WORLD_SIZE=str(workers))
             environment.update(TEST_NODE=str([*dict.fromkeys(sockets)].index(socket)))
             pipes.append(fork(stack, _rank_main, environment, function, arguments)[1])
-        deadline, outcomes = time.monotonic() + DEADLINE_SECONDS, {}
-        while waiting := [pipe for pipe in pipes if pipe not in outcomes]:
+        deadline, values = time.monotonic() + (seconds or DEADLINE_SECONDS), {}
+        while waiting := [pipe for pipe in pipes if pipe not in values]:
             ready = multiprocessing.connection.wait(waiting, deadline - time.monotonic())
             assert ready, f"ranks {[pipes.index(pipe) for pipe in waiting]} did not finish"
             try:
-                outcomes[ready[0]] = ready[0].recv()
+                outcome = ready[0].recv()
             except EOFError:
-                outcomes[ready[0]] = False, "the process died"
-            succeeded, value = outcomes[ready[0]]
-            if not succeeded:
-                pytest.fail(f"rank {pipes.index(ready[0])}: {value}", pytrace=False)
-        return [outcomes[pipe][1] for pipe in pipes]
+                outcome = Outcome(failure="the process died")
+            values[ready[0]] = outcome.unwrap(f"rank {pipes.index(ready[0])}: ")
+        return [values[pipe] for pipe in pipes]
 
 
 @pytest.fixture
-def ranks(tmp_path):
+def ranks(request, tmp_path):
     """`ranks(function, *arguments, nodes=1, workers=2)` returns each rank's result, in order.
 
-    Results are pickled and hold no tensors.
+    Results are pickled and hold no tensors. Turns take the route of a job with a GPU for each rank,
+    unless the test is marked `daemon_route`.
     """
-    return functools.partial(run_ranks, tmp_path)
+    route = {} if request.node.get_closest_marker("daemon_route") else GPU_ROUTE
+
+    def run(function, *arguments, env=(), **options):
+        return run_ranks(tmp_path, function, *arguments, env=route | dict(env), **options)
+
+    return run
 
 
 def _join_with_gloo(folder):
@@ -245,15 +280,43 @@ def gpus():
     """Like `ranks`, with a mock GPU for each rank; see `suite.gpu_ranks.run_on_gpus`.
 
     The ranks are forked from another process, since the mock must be loaded before PyTorch. So the
-    function is pickled, and must make its patches itself.
+    function is pickled, and must make its patches itself. With `--real-gpus`, they get real GPUs.
     """
     from mock_gpu import build
     from suite import gpu_ranks
 
-    devices = ",".join(map(str, range(mock_gpu.DEVICES)))
-    variables = build.environment() | {"CUDA_VISIBLE_DEVICES": devices}
+    if real_gpu.found():
+        run, variables = gpu_ranks.run_on_real_gpus, {}
+    else:
+        devices = ",".join(map(str, range(mock_gpu.DEVICES)))
+        run = gpu_ranks.run_on_gpus
+        variables = build.environment() | {"CUDA_VISIBLE_DEVICES": devices}
     with contextlib.closing(Server(gpu_ranks.prepare_to_fork, variables)) as server:
-        yield functools.partial(server.call, gpu_ranks.run_on_gpus)
+        yield functools.partial(server.call, run)
+
+
+@pytest.fixture(scope="session")
+def forked_python():
+    """A program that runs a script as `python` does, in a fork that has imported PyTorch.
+
+    With it as PYTHON_EXEC, torchrun forks its ranks too. See `suite/script_server.py`.
+    """
+    with tempfile.TemporaryDirectory(prefix="scripts-") as folder:
+        server = [script_server.__file__, f"{folder}/socket"]
+        program = Path(folder, "python")
+        program.write_text(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-S", *server])} "$@"\n')
+        program.chmod(0o755)
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen([sys.executable, *server], **pipes) as process:
+            assert line(process) == "ready"
+            yield str(program)
+
+
+@pytest.fixture
+def torchrun(place, forked_python):
+    """`torchrun(script, **variables)` starts the launcher and two ranks, all of them forked."""
+    command = forked_python, *TORCHRUN[1:], "--standalone", "--nproc-per-node=2"
+    return functools.partial(place.start, *command, PYTHON_EXEC=forked_python)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -1,6 +1,6 @@
 """A pytest plugin that measures the CPU time of each test, with that of its child processes.
 
-`pytest -p cpu_time --cpu-times=FILE` prints the costliest tests and writes all of them to FILE.
+`pytest -p cpu_time --cpu-times=FILE` prints the tests that are too costly, and writes all to FILE.
 A child counts once it has been waited for. So a shared fixture's own time goes to the first test
 that uses it, and that of its lasting processes to the last. Only a `Server` reports its own.
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from suite import server
 
-PRINTED_TESTS = 15
+MOST_SECONDS = 6
 
 
 def cpu_seconds() -> float:
@@ -48,8 +48,9 @@ class CpuTimes:
         terminalreporter.section(
             f"CPU seconds: {self.seconds.total():.0f} in tests, {cpu_seconds():.0f} with collection"
         )
-        terminalreporter.write("".join(lines[:PRINTED_TESTS]))
-        terminalreporter.line(f"The whole list is in {self.path}")
+        costly = sum(seconds > MOST_SECONDS for seconds in self.seconds.values())
+        terminalreporter.write("".join(lines[:costly]))
+        terminalreporter.line(f"{costly} tests took over {MOST_SECONDS} s. {self.path} lists all.")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -12,7 +12,7 @@ import diffusers
 import transformers
 from result_rows import exit_status
 
-from model_sweep import report, sweep
+from model_sweep import measure, report, sweep
 from model_sweep.ranks import Failure, Ranks
 
 PARTS = ("models", "operators")
@@ -21,8 +21,9 @@ OPERATORS_DEADLINE_SECONDS = 4 * 3600
 
 
 def model_rows(args):
+    measure.TRANSPORT = args.transport  # before the ranks are forked
     outcomes = sweep.run(args.only, args.ranks, args.padded, args.deadline)
-    whole = not (args.only or args.padded) and args.ranks > 1
+    whole = not (args.only or args.padded) and args.ranks > 1 and args.transport == "device"
     if docs := args.docs or (whole and report.TOP / "docs" / "reference/models.md"):
         _, heading, rest = (docs.read_text() if docs.exists() else "").partition(KEPT_SECTION)
         docs.write_text(report.page(outcomes, args.ranks, args.padded, machine()) + heading + rest)
@@ -66,6 +67,7 @@ def arguments():
     parser.add_argument("--only", type=re.compile)
     parser.add_argument("--ranks", type=positive, default=2)
     parser.add_argument("--padded", action="store_true")
+    parser.add_argument("--transport", choices=("device", "daemon"), default=measure.TRANSPORT)
     parser.add_argument("--docs", type=Path)
     parser.add_argument("--deadline", type=positive, default=120)
     parser.add_argument("--samples", type=positive)

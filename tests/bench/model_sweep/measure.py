@@ -20,6 +20,8 @@ from model_sweep import catalogue
 
 # A larger error in float32 is wrong, whatever a run in float64 gives.
 LARGEST_ROUNDING_ERROR = 1e-3
+# That of GPUs. With "daemon", the models take the default route of CPUs.
+TRANSPORT = "device"
 
 
 class Run(NamedTuple):
@@ -97,6 +99,10 @@ def _flops(model, inputs):
     return counter.total
 
 
+def _parallelized(model):
+    return seqsync.torch.parallelize(model, transport=TRANSPORT)
+
+
 def whole(name, padded=False):
     model, inputs = catalogue.instance(name, padded)
     values = _values(model, inputs, _step(model, inputs), padded)
@@ -115,7 +121,7 @@ def in_float64(name, padded, is_split):
     inputs = tree_map_only(
         torch.Tensor, lambda x: x.double() if x.is_floating_point() else x, inputs
     )
-    model = seqsync.torch.parallelize(model.double()) if is_split else model.double()
+    model = _parallelized(model.double()) if is_split else model.double()
     # Some models name a narrower type themselves.
     with mock.patch.multiple(torch, float32=torch.float64, bfloat16=torch.float64):
         with mock.patch.multiple(
@@ -128,7 +134,7 @@ def in_float64(name, padded, is_split):
 def split(name, padded=False):
     """Called on every rank. Skipped padding is the harder case."""
     model, inputs = catalogue.instance(name, padded)
-    outputs = _step(seqsync.torch.parallelize(model), inputs)
+    outputs = _step(_parallelized(model), inputs)
     share, gather = None, ""
     if hasattr(seqsync.torch, "explain"):  # Earlier versions can be measured too.
         with contextlib.redirect_stdout(io.StringIO()):

@@ -2,7 +2,6 @@
 
 import contextlib
 import gc
-import importlib
 import multiprocessing
 import os
 import tempfile
@@ -10,7 +9,8 @@ import time
 import traceback
 from multiprocessing.connection import wait
 
-from conftest import PRELOAD, _daemons
+from conftest import _daemons
+from suite import warm
 
 from seqsync import _session
 from seqsync.errors import UnsupportedError
@@ -53,8 +53,7 @@ class Ranks(contextlib.ExitStack):
         self.count, self.deadline, self.nodes, self.pipes = count, deadline, nodes, []
 
     def _start(self):
-        for name in PRELOAD:
-            importlib.import_module(name)
+        warm.in_parent()
         self.callback(self.pipes.clear)
         fifo = os.path.join(self.enter_context(tempfile.TemporaryDirectory()), "hold")
         processes = multiprocessing.get_context("fork")

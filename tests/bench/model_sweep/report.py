@@ -12,8 +12,9 @@ TOP = Path(__file__).resolve().parents[3]
 PAGE = """\
 # Models
 
-**The models in this table were checked with `parallelize` on CPUs.** Under `SEQSYNC_SPLIT`, the
-test suite compares only about 30 of them with plain DDP.
+**The models in this table were checked with `parallelize` on CPUs.** They took the route of GPUs,
+with `transport="device"`. Under `SEQSYNC_SPLIT`, the test suite compares only about 30 of them with
+plain DDP.
 A model is *right* if it gives the numbers of one process. Its *split* share is the part of its
 forward FLOPs that the ranks divide. To check your own model, use
 [`verify`](api.md#seqsynctorchverify) or [`seqsync-compare`](../guide/comparing.md).
@@ -31,7 +32,7 @@ transformers and every video, audio and image transformer of diffusers.
 A case is right if every rank has the loss, outputs, buffers and parameter gradients of one process,
 within {tolerance:g} of their largest values. Some models magnify the rounding of float32, as a cast
 to bfloat16 does. A case that is off by at most 1e-3 is therefore compared again with both sides in
-float64, under the same tolerance; its attention then runs in PyTorch. That applied to {repeated} of
+float64, under the same tolerance. That applied to {repeated} of
 the right cases.
 
 Measured with `tests/bench/models --part models --ranks {ranks}{padded}` on {cores} cores ({cpu}),

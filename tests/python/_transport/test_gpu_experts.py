@@ -166,6 +166,7 @@ def with_a_wrong_order(folder):
 
 
 @pytest.mark.prerelease
+@pytest.mark.needs_mock("their findings")
 def test_the_mock_notices_experts_in_a_wrong_order(gpus, pretrained):
     words = r"orders differ(?=.* rank 0 is in all-reduce).* rank 1 is in a message"
     with pytest.raises(pytest.fail.Exception, match=words):

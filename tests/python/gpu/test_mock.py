@@ -15,7 +15,7 @@ from support.parity import assert_close, gradient
 from support.versions import needs
 from torch import nn
 
-pytestmark = [pytest.mark.slow, pytest.mark.oldest]
+pytestmark = [pytest.mark.slow, pytest.mark.oldest, pytest.mark.needs_mock("a test of themselves")]
 
 
 def data_parallel(folder):

@@ -9,6 +9,8 @@ from unittest import mock
 
 import pytest
 
+from suite.outcomes import Outcome
+
 ANSWER_SECONDS = 1200
 
 cpu_seconds = {}  # of each running server, which the system adds to this process's only at its end
@@ -26,9 +28,11 @@ def _serve(pipe, prepare):
         while True:
             function, arguments, options = pipe.recv()
             try:
-                pipe.send((True, function(*arguments, **options), own_cpu_seconds()))
+                pipe.send((Outcome(function(*arguments, **options)), own_cpu_seconds()))
+            except pytest.skip.Exception as skip:
+                pipe.send((Outcome(skip=skip.msg), own_cpu_seconds()))
             except (Exception, pytest.fail.Exception):
-                pipe.send((False, traceback.format_exc(), own_cpu_seconds()))
+                pipe.send((Outcome(failure=traceback.format_exc()), own_cpu_seconds()))
 
 
 class Server:
@@ -56,13 +60,11 @@ class Server:
         try:
             self._pipe.send((function, arguments, options))
             assert self._pipe.poll(ANSWER_SECONDS), "the server does not answer"
-            succeeded, value, cpu_seconds[self] = self._pipe.recv()
+            outcome, cpu_seconds[self] = self._pipe.recv()
         except BaseException:
             self.close()  # the next test gets a new one
             raise
-        if not succeeded:
-            pytest.fail(value, pytrace=False)
-        return value
+        return outcome.unwrap()
 
     def close(self):
         if self._process is not None:

@@ -9,8 +9,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from conftest import PRELOAD, run_ranks
+from conftest import run_ranks
 from suite.server import Server
+from suite.warm import PRELOAD
 
 INSTALLED = Path(sys.prefix) / "kernel-libraries"  # by deploy/test
 STAND_INS = Path(__file__).parent / "stand_ins"

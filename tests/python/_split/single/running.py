@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+import real_gpu
 import torch
 from mock_gpu import build
 from support.processes import finish
@@ -67,7 +68,9 @@ class Run(NamedTuple):
 def variables_for(place, machine, split):
     variables = {"SEQSYNC_SPLIT": split, "OMP_NUM_THREADS": 1, "HF_HUB_OFFLINE": 1}
     variables |= {"PYTHONDONTWRITEBYTECODE": "", "CUDA_VISIBLE_DEVICES": ""}
-    if machine.has_gpus:
+    if machine.has_gpus and real_gpu.found():
+        variables |= real_gpu.variables_for_helpers(machine.size if split else 1)
+    elif machine.has_gpus:
         folder = place.folder / f"mock{len(place.started)}"
         folder.mkdir()
         variables |= build.environment() | build.variables_of_run(folder)
@@ -84,6 +87,8 @@ def start(place, machine, split, script, *names, **variables):
         shutil.copytree(SCRIPTS, place.folder / "scripts")
     folder = place.folder / f"run{len(place.started)}"
     folder.mkdir()
+    if real_gpu.found():
+        real_gpu.skip_if_mock_is_set(variables)
     variables = variables_for(place, machine, split) | {"SEQSYNC_LOG": "debug"} | variables
     path = place.folder / "scripts" / script
     return place.start(sys.executable, path, folder, *names, **variables), folder

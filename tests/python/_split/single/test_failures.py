@@ -3,7 +3,7 @@
 import signal
 
 import pytest
-from support.processes import TORCHRUN, finish, line
+from support.processes import finish, line
 
 from .running import CPUS, FOUR_GPUS, GPUS, compare, on, routes, start
 
@@ -85,11 +85,7 @@ torch.optim.SGD(model.parameters(), lr=0.1).step()
 
 
 @pytest.mark.thorough
-def test_under_auto_a_script_without_a_process_group_is_told_of_single(place):
-    script = place.script(WITHOUT_GROUP)
-    process = place.start(
-        *TORCHRUN, "--standalone", "--nproc-per-node=2", script, SEQSYNC_SPLIT="auto"
-    )
-    _, log = finish(process)
+def test_under_auto_a_script_without_a_process_group_is_told_of_single(place, torchrun):
+    _, log = finish(torchrun(place.script(WITHOUT_GROUP), SEQSYNC_SPLIT="auto"))
     assert "the script has no process group" in log
     assert "set SEQSYNC_SPLIT=single" in log

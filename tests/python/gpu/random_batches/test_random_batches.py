@@ -111,6 +111,7 @@ def train_with_any_stride_for_one_query(launch, folder):
 
 
 @pytest.mark.prerelease
+@pytest.mark.needs_mock("their findings")
 def test_a_planted_fault_is_found_and_its_batch_is_shown(gpus, tmp_path):
     message = r"(?s)should be 1 for input_names::Stats.*seed 541,.*split='keys'.*Pack\(lengths=\["
     with pytest.raises(pytest.fail.Exception, match=message):
