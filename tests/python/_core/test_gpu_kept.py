@@ -38,6 +38,6 @@ def on_gpus():
         assert all(map(torch.equal, actual, expected)), case
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
 def test_kernels_of_gpus_with_dropout(gpus):
     gpus(on_gpus)

@@ -73,7 +73,7 @@ def compiled_layers():
     assert not steps
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
 def test_a_step_that_is_bound_by_the_host_warns_once(gpus):
     gpus(only_a_slow_host_warns, workers=2, env=PROMPT_GPU)
 

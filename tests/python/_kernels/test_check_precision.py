@@ -10,8 +10,6 @@ import seqsync
 from seqsync.torch import check, parallelize, verify
 from seqsync.torch._core.step import Step
 
-pytestmark = pytest.mark.prerelease
-
 
 def passes(fault=0.0, cases=()):
     """Returns the verdict of `check`, and its errors in float32, if attention is off by `fault`."""
@@ -40,6 +38,7 @@ def with_and_without_tf32():
     assert not passes(5e-3, ["two tokens"])[0]
 
 
+@pytest.mark.prerelease
 def test_check_allows_for_tf32_only_if_it_is_on(gpus):
     gpus(with_and_without_tf32)
 
@@ -68,5 +67,6 @@ def verified():
         run(1.05)
 
 
+@pytest.mark.thorough
 def test_verify_allows_for_tf32(gpus):
     gpus(verified)

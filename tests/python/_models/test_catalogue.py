@@ -37,6 +37,6 @@ def test_models_are_right_and_split(ranks, nodes, workers):
     check(ranks, CASES[nodes, workers].split(), nodes, workers)
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
 def test_padded_batches(ranks):
     check(ranks, ["llama", "lfm2", "bart:seq2seq"], 1, 2, padded=True)

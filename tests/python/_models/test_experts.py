@@ -19,7 +19,6 @@ import seqsync.torch
 from seqsync.torch import explain, parallelize, register_rule
 
 pytestmark = [
-    pytest.mark.prerelease,
     needs("torch", "2.16", "the tested expert parallelism"),
     needs("transformers", "5.27", "expert parallelism by all-to-all"),
 ]
@@ -102,6 +101,8 @@ def one_group(folder, kind, ep_size):
         assert_close(model(**batch).loss, reference(**batch).loss)
 
 
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["gpt_oss-2-2"])
 @pytest.mark.parametrize(
     "kind, workers, ep_size",
     [
@@ -139,6 +140,7 @@ def activations(folder):
     return saved_bytes(parallelize(model), batch) / saved_bytes(reference, batch)
 
 
+@pytest.mark.prerelease
 def test_a_rank_keeps_its_share_of_the_activations(ranks, tmp_path):
     shares = ranks(activations, tmp_path, workers=4)
     assert max(shares) <= 0.3
@@ -156,6 +158,7 @@ def two_groups(folder):
     step(model, reference, batches[1], batches[2], output_router_logits=True)
 
 
+@pytest.mark.prerelease
 def test_groups_send_their_tokens_to_each_other(ranks, tmp_path):
     ranks(two_groups, tmp_path, workers=4)
 
@@ -175,6 +178,7 @@ def without_tokens(folder):
     return rows[0]
 
 
+@pytest.mark.prerelease
 def test_a_rank_without_tokens_and_one_whose_experts_get_none(ranks, tmp_path):
     assert sorted(ranks(without_tokens, tmp_path)) == [0, 64]
 
@@ -202,6 +206,7 @@ def clipping_and_saving(folder):
     torch.testing.assert_close(actual, expected)
 
 
+@pytest.mark.prerelease
 def test_clipping_and_saving_with_tiles(ranks, tmp_path):
     ranks(clipping_and_saving, tmp_path)
 
@@ -233,6 +238,7 @@ def refusals(folder):
         parallelize(model)
 
 
+@pytest.mark.prerelease
 def test_other_parallelism_and_wrong_means_are_refused(ranks, tmp_path):
     ranks(refusals, tmp_path)
 
@@ -338,6 +344,7 @@ def marked_layer(folder):
         parallelize(own)(torch.randn(1, 40, 2))
 
 
+@pytest.mark.prerelease
 def test_a_layer_that_the_script_marks(ranks, tmp_path):
     ranks(marked_layer, tmp_path)
 
@@ -352,6 +359,7 @@ def bad_marks():
     assert register_rule(module, "bt* -> bt*") is not module, "it returns a wrapper, as in 0.4"
 
 
+@pytest.mark.prerelease
 def test_bad_marks_are_refused(ranks):
     ranks(bad_marks, workers=1)
 
@@ -429,6 +437,7 @@ def deepspeed_moe():
             model(x, use)
 
 
+@pytest.mark.prerelease
 @pytest.mark.xdist_group("frameworks")
 def test_the_moe_layer_of_deepspeed(launched):
     launched(deepspeed_moe)

@@ -43,7 +43,7 @@ def greedy():
         assert share(model.generate(**prompt(), **OPTIONS).past_key_values) == 1
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
 def test_greedy_search_and_later_turns_shard_the_cache(ranks):
     ranks(greedy)
 

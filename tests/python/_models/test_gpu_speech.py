@@ -59,6 +59,6 @@ def train():
         assert seqsync.torch.explain(model).split_share > 0.9
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
 def test_conformers_with_ctc_loss_equal_one_process(gpus):
     gpus(train)

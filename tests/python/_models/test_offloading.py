@@ -341,7 +341,8 @@ def all_of_pytorch():
     declared_checkpoints()
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["2"])
 @pytest.mark.oldest
 @pytest.mark.parametrize("workers", [2, 3])
 def test_hooks_and_checkpoint_functions_keep_only_the_shard(ranks, workers):

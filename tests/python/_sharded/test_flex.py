@@ -188,7 +188,8 @@ def _body(body, heads, backend):
     assert Adapter.of(model).latest.flops["unsplit"] == 0
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["_indexed-2-None"])
 @pytest.mark.parametrize(
     "body, heads, backend",
     [

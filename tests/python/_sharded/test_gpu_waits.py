@@ -254,7 +254,7 @@ def all_cases():
         case()
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
 def test_waits_and_dropout(gpus):
     gpus(losses_on_their_way, workers=1, env=mock_gpu.settings(lag=3600))
     gpus(all_cases)

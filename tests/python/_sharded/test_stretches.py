@@ -174,7 +174,7 @@ def writing_blocks():
         train(model, lambda m: m[1:], batches, "aot_eager", lambda y: y.square().mean())
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
 def test_writes_after_a_stretch_reach_its_views_and_spare_its_gradients(ranks):
     ranks(writing_blocks)
 

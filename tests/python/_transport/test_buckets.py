@@ -286,7 +286,7 @@ def test_means_arrive_during_the_pass_over_gloo(ranks):
     ranks(all_cases, "cpu")
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
-@pytest.mark.prerelease
 def test_means_arrive_during_the_pass_on_gpus(gpus):
     gpus(all_cases, "cuda")

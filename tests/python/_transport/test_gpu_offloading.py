@@ -16,7 +16,7 @@ from torch.autograd.graph import save_on_cpu
 
 import seqsync.torch
 
-pytestmark = [pytest.mark.slow, pytest.mark.prerelease]
+pytestmark = pytest.mark.slow
 
 
 class HostCheckpoint(torch.autograd.Function):
@@ -126,6 +126,7 @@ def offloading(ways=WAYS):
     return shares
 
 
+@pytest.mark.thorough
 @needs("transformers", "5.27", "this offloading")
 def test_all_ranks_together_offload_as_much_as_one_process(gpus):
     shares = gpus(offloading, env={"DS_ACCELERATOR": "cuda"})

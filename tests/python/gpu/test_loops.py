@@ -19,7 +19,7 @@ from transformers import BatchEncoding
 
 import seqsync.torch
 
-pytestmark = [pytest.mark.slow, pytest.mark.oldest, pytest.mark.prerelease]
+pytestmark = [pytest.mark.slow, pytest.mark.oldest]
 
 TOLERANCES = {"no": 1e-4, "bf16": 5e-2}
 
@@ -52,6 +52,7 @@ def with_the_added_line():
             assert_close(*pair, tolerance)
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_the_loop_of_the_readme(gpus, nodes):
     gpus(with_the_added_line, nodes=nodes)
@@ -109,6 +110,8 @@ def with_the_variable(wrapper, folder):
         assert_close(losses, expected_losses, TOLERANCES[precision])
 
 
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["DDP"])
 @pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
 def test_an_accelerate_script_with_the_variable(gpus, tmp_path, wrapper):
     gpus(with_the_variable, wrapper, tmp_path, imports=["accelerate.accelerator"])

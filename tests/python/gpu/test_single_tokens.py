@@ -39,7 +39,8 @@ def train(lengths, is_named, options):
     return [shape[2] for shape in shapes if len(shape) == 4]
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["default"])
 @pytest.mark.parametrize("is_named", [False, True], ids=["default", "cudnn by name"])
 def test_one_query_behind_a_cut_has_the_gradients_of_one_process(gpus, is_named):
     lengths = 18, 1, 84, 101  # the second rank begins with the last token of the third

@@ -119,7 +119,8 @@ def test_a_run_fails_if_rank_0_dies_while_it_saves(place, launcher, where):
     assert "by signal 9" in failure(train(place, launcher, functions))
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["2-seqsync-run"])
 @both_launchers
 @pytest.mark.parametrize("restarts", [0, 2])
 def test_a_killed_worker_fails_a_run_without_a_job(place, launcher, restarts):

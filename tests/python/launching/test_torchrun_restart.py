@@ -12,7 +12,7 @@ import pytest
 from support.processes import TORCHRUN, Place, finish
 from support.versions import needs
 
-pytestmark = [pytest.mark.prerelease, needs("torch", "2.6", "fully_shard")]
+pytestmark = needs("torch", "2.6", "fully_shard")
 
 SCRIPTS = Path(__file__).parents[1] / "restarting"
 
@@ -60,6 +60,7 @@ def check_resumed(results, undisturbed, saved_step):
         assert result["weights"] == expected["weights"]
 
 
+@pytest.mark.prerelease
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "script, library, victim, fatal_step, saved_step",
@@ -87,6 +88,8 @@ def test_a_rank_is_killed_while_it_saves(forked, script, library, victim, fatal_
     check_resumed(results, undisturbed, saved_step)
 
 
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["ddp"])
 @pytest.mark.parametrize(
     "script, wrapper, marker",
     [
@@ -132,6 +135,7 @@ sys.exit(count == "0")
 """
 
 
+@pytest.mark.prerelease
 @pytest.mark.slow
 @needs("torch", "2.10", "Store.list_keys")
 def test_validation_is_split_after_a_restart_that_one_node_has_counted():

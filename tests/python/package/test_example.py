@@ -18,7 +18,7 @@ def run(*arguments):
     runpy.run_path(EXAMPLE, run_name="__main__")
 
 
-@pytest.mark.prerelease
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_example_has_the_losses_of_one_process(ranks, tmp_path):
     tokenizer = AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")

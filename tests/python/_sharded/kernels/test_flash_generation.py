@@ -2,8 +2,6 @@
 
 import pytest
 
-pytestmark = pytest.mark.prerelease
-
 
 def conversations():
     from support.models.generation import converse, prompt
@@ -20,5 +18,6 @@ def conversations():
         converse(model, reference, prompt(2, left=(230,)))
 
 
+@pytest.mark.thorough
 def test_padding_windows_softcaps_and_sinks(libraries):
     libraries.ranks(conversations, imports=["support.tiny_models"])

@@ -10,8 +10,6 @@ from support.parity import assert_close, assert_same_gradients, pair
 import seqsync.torch
 from seqsync.torch._samples.sample import Sample
 
-pytestmark = pytest.mark.prerelease
-
 LIGER = "liger_kernel.transformers"
 
 
@@ -51,6 +49,8 @@ def with_noise(model):
     return model
 
 
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["packed-20"])
 @pytest.mark.parametrize("kind, tokens", [("right", 20), ("left", 21), ("packed", 20)])
 def test_a_patched_llama_computes_each_token_once(libraries, kind, tokens):
     imports = [
@@ -76,6 +76,7 @@ def norm_with_a_shared_gradient(library, draw):
     return residual + y.transpose(1, 2)
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("function", [rotated_and_original, norm_with_a_shared_gradient])
 def test_values_that_survive_in_one_process_are_not_overwritten(libraries, function):
     libraries.assert_split(Sample(LIGER, function), workers=3)

@@ -13,8 +13,6 @@ import seqsync.torch
 from seqsync.torch._samples.losses import CLASSES, WIDTH, head, labels, logits
 from seqsync.torch._samples.sample import Sample
 
-pytestmark = pytest.mark.prerelease
-
 LIGER = "liger_kernel.transformers"
 ALL_RESULTS = dict.fromkeys(
     ["return_z_loss", "return_token_accuracy", "return_predicted_tokens"], True
@@ -40,6 +38,8 @@ def liger_losses(library, draw, weighted=False, **options):
     return [*vars(plain).values(), *vars(fused).values()]
 
 
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["mean"])
 @pytest.mark.parametrize(
     "options",
     [
@@ -71,12 +71,14 @@ def unknown_field(library, draw):
     return library.linear_cross_entropy_apply(*head(draw), params)
 
 
+@pytest.mark.prerelease
 def test_a_mean_with_two_divisors_gathers(libraries):
     losses = functools.partial(liger_losses, weighted=True, **Z_LOSS)
     run = functools.partial(declined, losses, "two divisors")
     assert all(x.is_right and x.gathers for x in libraries.compare(Sample(LIGER, run)))
 
 
+@pytest.mark.prerelease
 def test_an_unknown_option_of_cut_cross_entropy_gathers(libraries):
     run = functools.partial(declined, unknown_field, "params.penalty")
     outcomes = libraries.compare(Sample("cut_cross_entropy.cce", run, needs_half=True))
@@ -101,6 +103,7 @@ def cut_losses(library, draw):
     return losses
 
 
+@pytest.mark.prerelease
 def test_cut_cross_entropy_shifts_labels_across_ranks(libraries):
     libraries.assert_split(Sample("cut_cross_entropy", cut_losses, needs_half=True), workers=3)
 
@@ -111,6 +114,7 @@ def huge_mean(library, draw):
     return loss
 
 
+@pytest.mark.prerelease
 def test_a_mean_in_float16_does_not_overflow(libraries):
     libraries.assert_split(Sample(LIGER, huge_mean, needs_half=True))
 
@@ -156,11 +160,13 @@ def liger_unfused(x, weight, target):
     return LigerCrossEntropyLoss()(F.linear(x, weight), target)
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("loss", [liger_fused, liger_unfused])
 def test_liger_with_a_retained_graph_and_without_labels(libraries, loss):
     libraries.ranks(two_backward_passes_and_no_labels, loss, workers=3, imports=[LIGER])
 
 
+@pytest.mark.prerelease
 @pytest.mark.skipif(not hasattr(F, "linear_cross_entropy"), reason="this PyTorch lacks it")
 def test_pytorchs_linear_cross_entropy_with_class_weights(ranks):
     weight = torch.arange(float(CLASSES))

@@ -25,7 +25,7 @@ from seqsync.torch._sharded.kernels.low_precision import all_tokens
 from seqsync.torch._sharded.rules import float8 as float8_casts
 from seqsync.torch._sharded.tensor import redistribute
 
-pytestmark = [pytest.mark.prerelease, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 WIDTH = 32
 TOKENS = 24
@@ -125,6 +125,7 @@ def each_layer():
                 raise AssertionError(name, ranks, run) from error
 
 
+@pytest.mark.prerelease
 def test_each_layer_equals_one_process_on_uneven_shards_and_in_checkpoints(libraries):
     libraries.ranks(each_layer, workers=3, imports=IMPORTS)
 
@@ -134,6 +135,7 @@ def cast_weight():
         assert not assert_equal_step(*pair("weight"), ON_TWO_RANKS, directly)
 
 
+@pytest.mark.prerelease
 @needs("torch", "2.16", "the dtypes of an autograd node")
 def test_the_gradient_of_a_weight_is_averaged_before_float8_rounds_it(ranks):
     ranks(cast_weight)
@@ -154,6 +156,7 @@ def planted_faults():
         assert_fails("casts")
 
 
+@pytest.mark.prerelease
 def test_a_scale_of_one_rank_fails_the_comparison(libraries):
     libraries.ranks(planted_faults, workers=3, imports=IMPORTS)
 
@@ -169,6 +172,7 @@ def later_versions():
         assert assert_equal_step(*pair(name), UNEVEN, directly) == set(), name
 
 
+@pytest.mark.thorough
 def test_a_later_version_stays_split(libraries):
     libraries.ranks(later_versions, workers=3, imports=IMPORTS)
 
@@ -189,6 +193,7 @@ def changed_libraries():
         assert rank() or any(cause in str(x.message) for x in caught)
 
 
+@pytest.mark.prerelease
 def test_a_version_that_quantizes_in_another_way_gathers_and_warns(libraries):
     libraries.ranks(changed_libraries, workers=3, imports=IMPORTS)
 
@@ -206,6 +211,7 @@ def compiled_layers():
             raise AssertionError(name) from error
 
 
+@pytest.mark.prerelease
 def test_compiled_layers_with_tiles(libraries):
     libraries.ranks(compiled_layers, imports=[*IMPORTS, "torch._dynamo"])
 
@@ -230,6 +236,7 @@ def with_fsdp2(store):
     dist.destroy_process_group()
 
 
+@pytest.mark.prerelease
 def test_fsdp2_also_with_its_float8_all_gather(libraries, tmp_path):
     environment = {"GLOO_SOCKET_IFNAME": "lo"}
     libraries.ranks(with_fsdp2, tmp_path / "store", imports=IMPORTS, env=environment)
@@ -273,5 +280,6 @@ def padded_batch():
         assert_same_gradients(model, reference)
 
 
+@pytest.mark.prerelease
 def test_padding_counts_for_a_maximum_as_in_one_process(libraries):
     libraries.ranks(padded_batch, imports=[*IMPORTS, "transformers.models.llama.modeling_llama"])

@@ -8,7 +8,7 @@ from torch import nn
 import seqsync.torch
 from seqsync.torch._samples.sample import Sample
 
-pytestmark = [pytest.mark.prerelease, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 APEX = "apex.normalization.fused_layer_norm"
 TRITON_NORM = "mamba_ssm.ops.triton.layer_norm"
@@ -35,6 +35,8 @@ def norm_of_each_head(library, draw):
     return library.fused_rms_norm_affine_fwd(q, draw.weight(8), (8,), 1e-6)
 
 
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["apex.normalization.fused_layer_norm-norm_of_each_head"])
 @pytest.mark.parametrize(
     ("library", "function"),
     [
@@ -57,6 +59,7 @@ def norm_over_tokens(library, draw):
     return library.fused_layer_norm_fwd(draw.tokens(2, 6, 8), (6, 8), 1e-6)
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize(
     ("library", "function"), [("fla.modules", gate_of_another_shape), (APEX, norm_over_tokens)]
 )
@@ -86,5 +89,6 @@ def drop_and_normalize():
     assert len(mask[0].unique(dim=0)) == 16
 
 
+@pytest.mark.prerelease
 def test_each_token_gets_its_own_dropout_mask(libraries):
     libraries.ranks(drop_and_normalize, imports=[TRITON_NORM])

@@ -8,8 +8,6 @@ from torch import nn
 import seqsync.torch
 from seqsync.torch import rank
 
-pytestmark = pytest.mark.prerelease
-
 
 def with_torchao(name, layer):
     from torchao import quantization
@@ -50,6 +48,7 @@ def quantized_bases():
             model(x)
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_all_ranks_get_the_integers_and_scales_of_rank_0_and_compare_them(libraries):
     libraries.ranks(quantized_bases, imports=["torchao.quantization", "bitsandbytes"])

@@ -12,7 +12,7 @@ from _sharded.kernels.trials import PATTERNS, Trial, run_trials
 from _sharded.kernels.wrong_letters import with_wrong_letter
 from seqsync.torch._samples import all_samples
 
-pytestmark = [pytest.mark.prerelease, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 PLANTED_RANKS = 3  # 2 would cut a norm with two groups between them, which is right
 CASES = list(itertools.product(all_samples(), [PLANTED_RANKS, 2, 4]))
 # The rules of these only call other kernels or operators, and read no letters.
@@ -72,6 +72,8 @@ def is_right(result):
     return not result.exception and all(outcome.is_right for outcome in result.outcomes)
 
 
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["liger_cross_entropy-2"])
 @pytest.mark.parametrize(("name", "workers"), CASES)
 def test_a_sample_equals_one_process(results_on, name, workers):
     result = results_on(workers)[Trial(name)]
@@ -82,6 +84,7 @@ def test_a_sample_equals_one_process(results_on, name, workers):
         assert outcome.is_right and not outcome.gathers, outcome
 
 
+@pytest.mark.prerelease
 @pytest.mark.parametrize("entry", [x for x in PATTERNS if x not in WITHOUT_SAMPLES])
 def test_a_sample_finds_a_wrong_letter(planted, entry):
     if entry not in planted:

@@ -12,7 +12,7 @@ from seqsync.torch._samples import scans
 from seqsync.torch._samples.sample import Sample
 from seqsync.torch._samples.scans import TOKENS, cu_seqlens, seq_idx
 
-pytestmark = [pytest.mark.prerelease, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 DELTA_RULE = "fla.ops.gated_delta_rule"
 MAMBA = "mamba_ssm.ops.selective_scan_interface"
@@ -128,12 +128,15 @@ CASES = {
 }
 
 
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["causal-conv1d, states"])
 @pytest.mark.parametrize("case", CASES)
 def test_a_kernel_is_split(libraries, case):
     library, function, workers = CASES[case]
     libraries.assert_split(Sample(library, function), workers=workers)
 
 
+@pytest.mark.prerelease
 def test_causal_conv1d_gathers_with_fewer_than_8_channels_for_each_rank(libraries):
     sample = Sample("causal_conv1d", partial(scans.causal_conv1d, channels=8))
     for outcome in libraries.compare(sample):
@@ -204,6 +207,7 @@ def train(kind, layout):
     assert [gather.operator for gather in gathers] == ["the output logits"], gathers
 
 
+@pytest.mark.prerelease
 @needs("transformers", "5.27", "its choice of kernels by device")
 @pytest.mark.parametrize(
     ("kind", "layout"),

@@ -23,8 +23,6 @@ from seqsync.torch._samples.sample import Sample
 from seqsync.torch._samples.video_attention import WINDOWS
 from seqsync.torch._sharded.kernels.attention import fastvideo
 
-pytestmark = pytest.mark.prerelease
-
 HEADS = 5
 TOKENS = 50
 SAGE = "sageattention"
@@ -102,6 +100,7 @@ def shares():
     assert_share(2 / 5, SPARGE, sparge_blocks)
 
 
+@pytest.mark.thorough
 def test_each_rank_runs_the_kernel_on_its_heads(libraries):
     libraries.ranks(shares, workers=3)
 
@@ -117,6 +116,7 @@ def first_windows_on_all_ranks():
         assert not comparison.run_split().is_right
 
 
+@pytest.mark.prerelease
 def test_the_windows_of_other_heads_are_noticed(libraries):
     libraries.ranks(first_windows_on_all_ranks)
 
@@ -144,6 +144,7 @@ def writes():
         assert run("sageattn3", centered_keys, heads=1)[1] == 1
 
 
+@pytest.mark.prerelease
 def test_a_write_to_the_keys_reaches_the_script(libraries):
     libraries.ranks(writes)
 
@@ -158,6 +159,7 @@ def gathers():
         assert run(SPARGE, sage, name=sparge, kv_heads=1)[1] == 1
 
 
+@pytest.mark.prerelease
 def test_what_may_mix_heads_gathers_and_warns(libraries):
     libraries.ranks(gathers)
 
@@ -199,6 +201,7 @@ def names():
     assert_share(3 / 5, "sage_attention_9f3c1a2b", sage)
 
 
+@pytest.mark.prerelease
 def test_a_function_is_split_however_the_script_got_it(libraries):
     libraries.ranks(names)
 
@@ -220,6 +223,7 @@ def diffusers_backends():
         assert_share(3 / 5, attention_dispatch.__name__, dispatched, backend=backend)
 
 
+@pytest.mark.prerelease
 def test_the_sage_backends_of_diffusers_are_split(libraries):
     libraries.ranks(diffusers_backends, imports=["diffusers.models.attention_dispatch"])
 
@@ -234,6 +238,7 @@ def compiled_block():
     assert_split(block, ["sageattn"], grad=False)
 
 
+@pytest.mark.prerelease
 @needs("torch", "2.12", "capturing sharded tensors")
 def test_a_function_keeps_its_rule_in_a_compiled_block(libraries):
     libraries.ranks(compiled_block)

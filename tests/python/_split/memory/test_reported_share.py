@@ -15,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 
 import seqsync.torch
 
-pytestmark = [pytest.mark.slow, pytest.mark.prerelease]
+pytestmark = pytest.mark.slow
 
 TOKENS = 1 << 16
 WIDTH = 256
@@ -80,5 +80,6 @@ def compare_shares(folder):
         assert len(said) == bool(cause) and all(cause in text for text in said), said
 
 
+@pytest.mark.thorough
 def test_checkpoints_logits_and_the_loss_are_counted(gpus, tmp_path):
     gpus(compare_shares, tmp_path, env=mock_gpu.settings(without_values=1))
