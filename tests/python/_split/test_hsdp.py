@@ -58,8 +58,8 @@ def compare_bytes(size, functions, device="cpu"):
     return [split["bytes"] / plain["bytes"] for split, plain, _ in runs]
 
 
-def check(launch, size, ratios):
-    for actual in launch(compare_bytes, size, list(ratios), workers=4):
+def check(launch, size, ratios, workers=4):
+    for actual in launch(compare_bytes, size, list(ratios), workers=workers):
         assert actual == pytest.approx(list(ratios.values()))
 
 
@@ -85,7 +85,8 @@ def turns_use_other_weights(job):
     model = job.wrap(Branching, **control)
     job.train(model, lambda *_: error(model(job.batch(30 if job.rank % 2 else 50)), 1), steps=3)
     if control:
-        count("bytes", 3 * sum(p.nbytes for p in model.parameters()) // 2)
+        shards = dist.get_world_size() // 2
+        count("bytes", 3 * sum(p.nbytes for p in model.parameters()) // shards)
 
 
 def accumulation_without_all_reduce(job, is_chosen_late=False):
@@ -162,6 +163,7 @@ def test_one_all_reduce_has_the_gradients_of_all_turns(launch):
 @pytest.mark.cases(prerelease=["4"])
 @pytest.mark.parametrize("size", [2, 4])
 def test_loops(launch, size):
+    """One group has all ranks. The test above has several groups."""
     once = (
         *(loops.accumulation, loops.no_sync, loops.sync_chosen_after_the_call),
         *(accumulation_without_all_reduce, all_reduce_chosen_after_the_call),
@@ -169,7 +171,7 @@ def test_loops(launch, size):
         *(short.mixed, short.mixed_in_a_replay, turns_use_other_weights),
         *(two_models, loops.head_in_the_loss, reduced_in_bfloat16),
     )
-    check(launch, size, dict.fromkeys(once, 1) | {offloaded: size})
+    check(launch, size, dict.fromkeys(once, 1) | {offloaded: size}, workers=size)
 
 
 @thorough

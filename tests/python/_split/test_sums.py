@@ -5,8 +5,6 @@ import ctypes
 import os
 import pickle
 import signal
-import subprocess
-import sys
 from unittest import mock
 
 import pytest
@@ -305,14 +303,10 @@ except RuntimeError:
 
 
 @thorough
-def test_no_rank_waits_for_one_that_has_ended_in_a_sum(tmp_path):
-    (script := tmp_path / "train.py").write_text(ENDS_IN_A_SUM)
-    command = sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"
-    variables = os.environ | {"SEQSYNC_SPLIT": "2"}
-    done = subprocess.run(
-        [*command, script], env=variables, capture_output=True, text=True, timeout=DEADLINE
-    )
-    assert "the sum has failed" in done.stdout, done.stderr
+def test_no_rank_waits_for_one_that_has_ended_in_a_sum(place, torchrun):
+    process = torchrun(place.script(ENDS_IN_A_SUM), SEQSYNC_SPLIT=2)
+    output, log = process.communicate(timeout=DEADLINE)
+    assert b"the sum has failed" in output, log
 
 
 def test_the_buffer_of_a_closed_session_is_not_freed_again(ranks, tmp_path):

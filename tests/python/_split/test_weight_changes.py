@@ -92,10 +92,10 @@ def test_the_same_on_gpus(gpus, tmp_path):
 
 @thorough
 @pytest.mark.xdist_group("frameworks")
-@pytest.mark.parametrize("loop", [gradients_of_samples, frozen_after_the_call, frozen_in_the_root])
 @pytest.mark.parametrize("wrapper", [*SHARDED, *ZERO, "FSDP1 original"])
-def test_the_same_with_sharding(launch, with_deepspeed, wrapper, loop):
-    launch(compare, 2, [(wrapper, loop)])
+def test_the_same_with_sharding(launch, with_deepspeed, wrapper):
+    functions = gradients_of_samples, frozen_after_the_call, frozen_in_the_root
+    launch(compare, 2, [(wrapper, loop) for loop in functions])
 
 
 def frozen_head_and_tiles(job):

@@ -95,10 +95,16 @@ def verdicts(folder, wrapper, cases, device="cpu"):
         ranks = records.read_all(own)
         return CommandRun(name, Ending.STOPPED, ranks, tensors=records.read_tensors(own, ranks))
 
-    plain = [run(f"plain {n}", *case[:2]) for n, case in enumerate(cases)]
+    def runs_without_fault(name):
+        """Cases that differ only in their fault share these."""
+        settings = dict.fromkeys(case[:2] for case in cases)
+        runs = {each: run(f"{name} {n}", *each) for n, each in enumerate(settings)}
+        return [runs[case[:2]] for case in cases]
+
+    plain = runs_without_fault("plain")
     with mock.patch.dict(nn.modules.module._global_forward_hooks):
         _rounding.perturb_layers()
-        perturbed = [run(f"perturbed {n}", *case[:2]) for n, case in enumerate(cases)]
+        perturbed = runs_without_fault("perturbed")
     set_variable(2)
     split = [run(f"split {n}", *case) for n, case in enumerate(cases)]
     assert list(map(measures.rounding_precision, plain, split)) == [case[1] for case in cases]

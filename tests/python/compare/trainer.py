@@ -4,7 +4,9 @@
 
 It forks its two ranks, which is quicker than a launcher. Under torchrun, it is one rank.
 """
+# ruff: noqa: E402
 
+import gc
 import os
 import signal
 import sys
@@ -13,12 +15,18 @@ import threading
 import time
 from pathlib import Path
 
+gc.disable()  # The collector would take a quarter of the imports' time.
+
 import torch
+import torch._dynamo  # once for both ranks
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.nn import functional as F
 from torch.utils.data import DataLoader
+
+gc.freeze()
+gc.enable()
 
 OPTIONS = sys.argv[1:]
 IS_SPLIT = bool(os.environ.get("SEQSYNC_SPLIT"))
@@ -164,8 +172,6 @@ def train(rank):
 
 
 def fork_ranks():
-    import torch._dynamo  # noqa: F401 (once for both ranks)
-
     store = Path(tempfile.mkdtemp(), "store")
 
     def main(rank):

@@ -53,10 +53,10 @@ def go_on(release, name, has_variable):
     return own
 
 
-@pytest.mark.parametrize("name", SHARDED)
-def test_it_trains_whole_without_the_variable(launch, release, name):
+def test_it_trains_whole_without_the_variable(launch, release):
     skip_with_older_libraries(release)
-    assert launch(go_on, release, name, False) == [TOKENS, TOKENS]
+    for tokens in launch(lambda: {name: go_on(release, name, False) for name in SHARDED}):
+        assert tokens == dict.fromkeys(SHARDED, TOKENS)
 
 
 @pytest.mark.parametrize("name", ["bare", "llama"])

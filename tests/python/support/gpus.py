@@ -52,7 +52,8 @@ def with_small_buckets(function, *arguments):
         return function(*arguments)
 
 
-WITHOUT_VALUES = mock_gpu.settings(without_values=1)
+# No test has so many tokens, but the checksums of large weights have longer vectors.
+WITHOUT_VALUES = mock_gpu.settings(without_values=1, longest_index=1 << 19)
 
 
 def set_launcher_variables():

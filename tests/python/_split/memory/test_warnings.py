@@ -1,12 +1,9 @@
 """A job prints each warning once, at a line of the user's."""
 
-import os
 import re
-import subprocess
-import sys
 
 import pytest
-from support.processes import DEADLINE
+from support.processes import finish
 
 pytestmark = [pytest.mark.slow, pytest.mark.thorough]
 
@@ -32,21 +29,11 @@ torch.distributed.barrier()
 """
 
 
-def test_warnings_of_all_ranks_and_of_one(tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT)
-    (library := tmp_path / "site-packages").mkdir()
+def test_warnings_of_all_ranks_and_of_one(place, torchrun):
+    (place.folder / "train.py").write_text(SCRIPT)
+    (library := place.folder / "site-packages").mkdir()
     (library / "coordinator.py").write_text("import torch\ndef wait(): torch.distributed.barrier()")
-    command = sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"
-    done = subprocess.run(
-        [*command, "train.py"],
-        cwd=tmp_path,
-        env=os.environ | {"SEQSYNC_SPLIT": "2"},
-        capture_output=True,
-        text=True,
-        timeout=DEADLINE,
-    )
-    log = done.stderr
-    assert done.returncode == 0, log
+    _, log = finish(torchrun("train.py", SEQSYNC_SPLIT=2))
     places = re.findall(r"(\w+\.py:\d+): SeqsyncWarning: a call of Sequential runs unsplit", log)
     assert sorted(places) == ["train.py:15", "train.py:18"], log
     assert "warn(" not in log, log

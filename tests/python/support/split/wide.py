@@ -11,9 +11,11 @@ class Wide(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.layers = nn.ModuleList(
-            nn.Sequential(nn.Linear(1024, 4096), nn.GELU(), nn.Linear(4096, 1024)) for _ in range(8)
-        )
+        with torch.device("cuda"):  # A CPU would take long to draw the weights.
+            self.layers = nn.ModuleList(
+                nn.Sequential(nn.Linear(1024, 4096), nn.GELU(), nn.Linear(4096, 1024))
+                for _ in range(8)
+            )
 
     def forward(self, x):
         for layer in self.layers:
