@@ -1,11 +1,12 @@
 name: GPU report
-description: The result of seqsync-compare on real GPUs, whether good or bad
+description: The result of seqsync-compare or of deploy/test gpu on real GPUs, whether good or bad
 body:
   - type: markdown
     attributes:
       value: |
         After `export PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True`,
         run `seqsync-compare --split 2 --report report.json -- YOUR COMMAND`. The report has no samples, paths or secrets.
+        Or run `deploy/test gpu` in a clone, and name that as the trainer below.
   - type: input
     id: hardware
     attributes:
@@ -23,7 +24,7 @@ body:
     id: report
     attributes:
       label: Report
-      description: Attach report.json. If the command has failed before writing it, paste the error.
+      description: Attach report.json or out/gpu-report.json. If the command has failed before writing it, paste the error.
     validations:
       required: true
   - type: textarea

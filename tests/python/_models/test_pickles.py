@@ -109,6 +109,7 @@ def transformers_models():
     assert explain(inner).split_share > 0
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_transformers_models_get_the_same_wrappers(ranks):
     ranks(transformers_models)

@@ -35,6 +35,7 @@ def convolutions():
             assert_close(actual, expected, 1e-12)
 
 
+@pytest.mark.thorough
 def test_random_convolutions(ranks):
     ranks(convolutions, workers=3)
 

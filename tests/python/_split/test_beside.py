@@ -39,6 +39,7 @@ def compare_results(loop, wrapper, folder):
         assert (actual - expected).norm() < TOLERANCE * expected.norm()
 
 
+@pytest.mark.cases(thorough=["teacher_and_copies"])
 @pytest.mark.cases(
     prerelease=[
         "a_new_copy_in_each_step",

@@ -305,5 +305,6 @@ def on_gpus(folder):
 
 
 @pytest.mark.prerelease
+@pytest.mark.gpu(at_least=2)
 def test_a_graph_may_name_the_gpu_of_its_rank(gpus, tmp_path):
     gpus(on_gpus, tmp_path)

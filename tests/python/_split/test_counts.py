@@ -127,6 +127,7 @@ def check_counts(wrapper, device):
     return job, model
 
 
+@pytest.mark.daemon_route
 def test_ddp_on_cpus(launch):
     def main():
         job, model = check_counts("DDP", "cpu")

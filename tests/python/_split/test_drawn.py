@@ -38,6 +38,7 @@ def drivers(request, kind):
     return DRIVERS[kind]
 
 
+@pytest.mark.daemon_route
 @pytest.mark.parametrize(
     "kind, workers, size, count",
     [

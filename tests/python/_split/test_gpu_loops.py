@@ -132,6 +132,7 @@ def with_zero(folder):
 
 
 @pytest.mark.prerelease
+@pytest.mark.gpu(library="deepspeed")
 def test_zero(gpus, tmp_path):
     gpus(with_zero, tmp_path, env={"DS_ACCELERATOR": "cuda"})
 

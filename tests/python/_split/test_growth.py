@@ -565,6 +565,7 @@ def read_by_its_name_late(job, size):
     read_by_its_name(job, size, first_step=2)
 
 
+@pytest.mark.thorough
 def test_an_attribute_that_no_code_names_may_be_read_at_any_step(launch):
     launch(compare, 2, cases("DDP", (300, 200), read_by_its_name, read_by_its_name_late))
 

@@ -197,6 +197,7 @@ def with_short_batches(make):
     return loop
 
 
+@pytest.mark.daemon_route
 def test_short_batches_beside_long_ones(launch):
     loops = [("DDP", with_short_batches(make)) for make in (*USUAL, Lora, Shifted)]
     _, (_, runs) = launch(compare, 2, loops)

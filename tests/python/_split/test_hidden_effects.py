@@ -87,6 +87,7 @@ def with_too_many_objects(job):
     job.log.append(last.calls)
 
 
+@pytest.mark.thorough
 def test_the_layers_take_the_turns_of_a_model_with_a_queue(launch):
     kinds = queue.Queue, queue.SimpleQueue, multiprocessing.Queue
     loops = [functools.partial(with_a_queue, kind=kind) for kind in kinds]
@@ -194,6 +195,7 @@ def thread_reads_settings(job):
     job.log.append(options.calls)
 
 
+@pytest.mark.cases(thorough=["conflicts"])
 @pytest.mark.parametrize(
     "loops, conflicts",
     [
@@ -247,6 +249,7 @@ def view_as_integers(job):
     job.log = [x * 1e45 if x < 1e-40 else x for x in job.log]
 
 
+@pytest.mark.thorough
 def test_a_write_to_an_output_reaches_the_argument_that_it_views(launch):
     loops = view_of_small_gaps, copy_of_small_gaps, view_of_large_gaps, view_as_integers
     lines, _ = launch(compare, 2, [("DDP", loop) for loop in loops])[0]
@@ -474,6 +477,7 @@ def refusal_of(name):
     return str(raised.value)
 
 
+@pytest.mark.cases(thorough=["pass 11"])
 @pytest.mark.cases(thorough=["plain", "module", "result", "table", "dropped", "stored"])
 @pytest.mark.parametrize("name", REFUSED)
 def test_the_rest_is_refused_before_the_step(launch, name):

@@ -87,6 +87,7 @@ def check_no_waits(folder):
         torch.testing.assert_close(found, expected[name], rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.thorough
 def test_no_turn_waits_for_a_mask_or_for_positions(gpus, tmp_path):
     gpus(check_no_waits, tmp_path)
 
@@ -117,6 +118,7 @@ def check_rewritten_inputs(folder):
         torch.testing.assert_close(gradients(model, batch), expected[name], rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.thorough
 def test_a_turn_plans_with_the_values_that_the_model_has_written(gpus, tmp_path):
     gpus(check_rewritten_inputs, tmp_path)
 
@@ -174,6 +176,7 @@ def modes_by_model(folder):
     return modes
 
 
+@pytest.mark.thorough
 def test_only_a_model_that_may_allocate_has_a_function_mode(gpus, tmp_path):
     """Without that mode, the ranks' leftovers in new memory would count as a fault."""
     assert gpus(modes_by_model, tmp_path, env=mock_gpu.settings(noise=1)) == [[0, 1]] * 2

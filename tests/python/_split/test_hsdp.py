@@ -155,6 +155,7 @@ def second_attempt(job):
     job.train(model, lambda x, _: error(model(x), x))
 
 
+@pytest.mark.thorough
 def test_one_all_reduce_has_the_gradients_of_all_turns(launch):
     check(launch, 2, {loops.relay_and_replay: 1, turns_use_other_weights: 1})
 
@@ -180,6 +181,7 @@ def test_groups_that_are_smaller_than_a_replica(launch):
         assert ratios == [1]
 
 
+@pytest.mark.daemon_route
 @thorough
 def test_a_failed_turn_leaves_no_gradients(launch):
     launch(compare_bytes, 2, [step_skipped_after_a_failed_turn, second_attempt], workers=4)

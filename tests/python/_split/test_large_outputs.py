@@ -270,6 +270,7 @@ HABITS += [Loop("replay", "written"), Loop("hook", "kept")]
 HABITS += [Loop(memory="kept"), Loop("replay", "read"), Loop(reentrant=True), Loop(reentrant=False)]
 
 
+@pytest.mark.daemon_route
 @pytest.mark.oldest
 def test_a_relay(launch):
     launch(with_small_limits, compare, 2, [("DDP", Loop("write", "read"))])

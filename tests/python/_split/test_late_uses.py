@@ -32,6 +32,7 @@ def read_from(job, first_step, rank, after_the_call):
         job.step(model)
 
 
+@pytest.mark.thorough
 def test_a_read_from_the_first_step_on_is_exact(launch):
     reads = (0, False), (1, False), (0, True), (1, True)
     loops = [lambda job, how=how: read_from(job, 0, *how) for how in reads]

@@ -78,6 +78,8 @@ def test_a_copy_is_plain_and_takes_turns(launch):
     launch(compare_all_lengths, [("DDP", copy_of_a_model_that_is_wrapped_first)])
 
 
+@pytest.mark.thorough
+@pytest.mark.daemon_route
 @pytest.mark.oldest
 def test_the_usual_calls(launch):
     cases = [("none", hooks_that_average), ("DDP", validation_teacher_and_backbone)]
@@ -610,6 +612,7 @@ def gradient_with_large_masks(job):
     job.log.append(torch.autograd.grad(score, x)[0].norm().item())
 
 
+@pytest.mark.thorough
 def test_a_backward_pass_has_the_dropout_masks_of_its_call(launch):
     loops = gradient_with_attention_dropout, gradient_with_large_masks
     launch(compare_all_lengths, [("DDP", loop) for loop in loops])
@@ -641,6 +644,7 @@ def model_that_writes(job):
         job.log += map(float, file.read().split())
 
 
+@pytest.mark.thorough
 def test_a_model_prints_logs_and_writes_once(launch):
     launch(compare_all_lengths, [("DDP", model_that_writes)])
 

@@ -90,6 +90,7 @@ def tuned_by_hand():
     return gate
 
 
+@pytest.mark.thorough
 def test_a_kernel_may_be_tuned_for_each_length(launch):
     gates = tuned_by_triton, tuned_by_hand, lambda: through_alias(tuned_by_triton())
     loops = [*map(training_with, gates), training_with(tuned_by_triton, reentrant=False)]

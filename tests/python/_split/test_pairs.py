@@ -34,6 +34,7 @@ FIXED = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_unused_weights_extra_calls_and_hooks_that_log(launch):
     assert launch(compare_pairs, 2, FIXED)[0] >= len(FIXED)
@@ -120,6 +121,7 @@ def second_backward_pass(job):
         job.step(model)
 
 
+@pytest.mark.thorough
 def test_a_monitor_with_its_own_variables_and_a_second_backward_pass(launch):
     launch(compare, 2, [("DDP", monitor_of_rank_0), ("DDP", second_backward_pass)])
 

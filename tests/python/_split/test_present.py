@@ -34,6 +34,7 @@ prerelease = pytest.mark.prerelease
 WRAPPERS = "DDP", *["FSDP2"] * has("torch", "2.6")
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_all_places(launch):
     loop = Changing(
@@ -58,6 +59,7 @@ def test_only_a_new_closure_needs_a_replay(launch):
     assert "a change of closure that cannot be sent" in line
 
 
+@pytest.mark.cases(thorough=["2-2-2"])
 @pytest.mark.parametrize(
     "workers, size, count",
     [(2, 2, 2), pytest.param(2, 2, 12, marks=prerelease), pytest.param(3, 3, 4, marks=prerelease)],
@@ -66,6 +68,7 @@ def test_drawn_changes(launch, workers, size, count):
     launch(compare, size, drawn(seeds_from(100 * count, count), WRAPPERS), workers=workers)
 
 
+@pytest.mark.thorough
 def test_a_hook_in_a_dropped_graph_draws_no_warning(launch):
     """The second call drops the first graph, before the ranks have the owner's large tensor."""
     launch(compare, 2, [("DDP", present.Changing(["large tensor"], "hook", ["second call"] * 2))])
@@ -99,6 +102,7 @@ def test_drawn_changes_on_gpus(gpus, tmp_path):
     gpus(compare_on_gpus, tmp_path, [*cases, *drawn(seeds_from(40, 6), WRAPPERS)])
 
 
+@pytest.mark.thorough
 def test_checkpointed_norms_and_hooks_get_all_their_updates(launch):
     loops = present.norms_in_two_calls, present.norms_in_a_derivative
     launch(compare, 2, [("DDP", x) for x in (*loops, present.hooks_in_several_passes)])
@@ -108,6 +112,7 @@ def test_a_checkpoint_reads_a_large_buffer_that_a_later_call_has_updated(launch)
     launch(compare, 2, [("DDP", present.large_buffer_in_two_calls)])
 
 
+@pytest.mark.thorough
 def test_an_expanded_attribute_equals_its_copies(launch):
     launch(compare, 2, [("DDP", present.expanded_attributes)])
 
@@ -132,6 +137,7 @@ def test_a_checkpoint_reads_a_large_result_of_a_later_call(launch):
     launch(compare, 2, [("DDP", present.context_of_a_later_call)])
 
 
+@pytest.mark.cases(thorough=["units"])
 @needs("torch", "2.6", "FSDP2 on CPUs")
 @pytest.mark.parametrize(
     "loops",

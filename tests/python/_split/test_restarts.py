@@ -58,6 +58,7 @@ def with_crashes(folder, device="cpu"):
         assert gate._restarts == 5
 
 
+@pytest.mark.daemon_route
 @pytest.mark.oldest
 def test_crashes_between_calls(launch, tmp_path):
     launch(with_crashes, tmp_path)

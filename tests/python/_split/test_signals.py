@@ -53,6 +53,7 @@ def test_a_handler_with_a_barrier_and_a_flag_on_the_model(launch):
     launch(compare, 2, CASES)
 
 
+@pytest.mark.thorough
 def test_a_handler_on_gpus(gpus, tmp_path):
     gpus(compare_on_gpus, tmp_path, 2, CASES)
 
@@ -124,6 +125,7 @@ def _with_a_group_behind():
     assert len(saves) == 2  # at once, since no group has begun a step
 
 
+@pytest.mark.daemon_route
 @pytest.mark.thorough
 def test_two_groups_run_a_handler_after_the_same_average(launch):
     launch(_with_a_group_behind, workers=4)

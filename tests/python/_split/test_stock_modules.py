@@ -362,11 +362,13 @@ def all_cases(name, seed):
 FAST = [name for name in STOCK if name.startswith(("encoder", "layer", "transformer", "attention"))]
 
 
+@pytest.mark.cases(thorough=["parallelized"])
 @pytest.mark.parametrize("compare", [pytest.param(under_variable, marks=prerelease), parallelized])
 def test_fast_paths_of_eval_mode(launch, compare):
     launch(compare, [Case(name, "eval", "off", has_padding=True) for name in FAST])
 
 
+@pytest.mark.cases(thorough=["0"])
 @pytest.mark.parametrize("seed", seeds_from(0, 1))
 def test_a_sample_of_modules_and_modes(launch, seed):
     cases = [case for name in STOCK for case in all_cases(name, seed)]

@@ -97,6 +97,8 @@ def copies(job):
     train(job, model, steps=1)
 
 
+@pytest.mark.thorough
+@pytest.mark.daemon_route
 @pytest.mark.oldest
 def test_the_daemon_sums_unless_the_script_has_its_own_way(launch):
     cases = {views_of_small_buckets: 3, late_hook: 1, late_builtin_hook: 1, own_group: 0}

@@ -80,6 +80,7 @@ FROZEN = (
 )
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_attributes_and_frozen_layers(launch):
     launch(compare, 2, [("DDP", loop) for loop in (gradients_of_samples, *FROZEN)])

@@ -13,11 +13,13 @@ from support.split.jobs import Net, compare, count, counted, error, expecting
 from support.versions import needs
 
 
+@pytest.mark.daemon_route
 def test_ddp(launch):
     """DDP averages during the last turn of the first loop, and after that of the second."""
     launch(compare, 2, [("DDP", loops.no_sync), ("DDP", loops.weights_outside_the_call)])
 
 
+@pytest.mark.daemon_route
 @needs("torch", "2.6", "FSDP2 on CPUs")
 def test_fsdp(launch):
     launch(compare, 2, [("FSDP2", loops.sync_chosen_after_the_call)])
@@ -35,6 +37,7 @@ def accumulation_without_clipping(job):
         engine.step()
 
 
+@pytest.mark.cases(thorough=["ZeRO-2-accumulation_without_clipping"])
 @pytest.mark.slow
 @pytest.mark.xdist_group("frameworks")
 @pytest.mark.parametrize(
@@ -75,6 +78,7 @@ def reductions_of_zero_1(job):
     job.train(engine, lambda x, _: error(engine(x), x))
 
 
+@pytest.mark.daemon_route
 @pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.xdist_group("frameworks")

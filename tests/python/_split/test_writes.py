@@ -229,6 +229,7 @@ def on_ddp(*loops):
     return compare, 2, [("DDP", loop) for loop in loops]
 
 
+@pytest.mark.thorough
 @pytest.mark.oldest
 def test_large_results(launch):
     names = "a small main view", "two small views", "a view of the argument"

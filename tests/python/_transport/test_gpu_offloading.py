@@ -128,6 +128,7 @@ def offloading(ways=WAYS):
 
 @pytest.mark.thorough
 @needs("transformers", "5.27", "this offloading")
+@pytest.mark.gpu(library="deepspeed")
 def test_all_ranks_together_offload_as_much_as_one_process(gpus):
     shares = gpus(offloading, env={"DS_ACCELERATOR": "cuda"})
     totals = list(map(sum, zip(*shares, strict=True)))

@@ -40,19 +40,19 @@ def by_formula(job, whole_in_layer=0, gathered=0, kept=0, reported=None):
     return Result(phases, 1 + job.layers, reported or 1 / parts)
 
 
-@pytest.mark.parametrize("gpus", [2, 4, 8])
+@pytest.mark.parametrize("size", [2, 4, 8])
 @pytest.mark.parametrize("is_split", [False, True])
-def test_the_longest_sample_fills_a_gpu(gpus, is_split):
+def test_the_longest_sample_fills_a_gpu(size, is_split):
     from whole_jobs.jobs import Job
     from whole_jobs.scaling import USABLE_BYTES, Scaling
 
     run = functools.partial(by_formula, whole_in_layer=1000, gathered=5000)
     scaling = Scaling("fsdp2", run)
-    length, phase = scaling.longest(gpus, is_split)
-    real = run(Job("fsdp2", gpus, is_split, length, 36))
-    room = USABLE_BYTES - is_split * communicator_bytes(gpus)
+    length, phase = scaling.longest(size, is_split)
+    real = run(Job("fsdp2", size, is_split, length, 36))
+    room = USABLE_BYTES - is_split * communicator_bytes(size)
     assert real.phases[phase].peak == pytest.approx(room)
-    figures = scaling.figures(gpus, is_split)
+    figures = scaling.figures(size, is_split)
     assert (figures.collectives, figures.seconds) == (real.last_step.collectives, real.seconds)
 
 

@@ -111,6 +111,7 @@ def _without_set_device(folder, weights_device):
 
 
 @pytest.mark.parametrize("weights_device", ["cuda:1", "cpu"])
+@pytest.mark.gpu(at_least=3)
 def test_the_peak_is_that_of_the_weights_gpu(gpus, tmp_path, weights_device):
     (rank,) = gpus(_without_set_device, tmp_path, weights_device, workers=1)
     assert rank.gpu and rank.peak_bytes >> 20 == 100

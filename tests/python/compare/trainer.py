@@ -6,6 +6,7 @@ It forks its two ranks, which is quicker than a launcher. Under torchrun, it is 
 """
 # ruff: noqa: E402
 
+import atexit
 import gc
 import os
 import signal
@@ -27,6 +28,7 @@ from torch.utils.data import DataLoader
 
 gc.freeze()
 gc.enable()
+atexit.register(gc.unfreeze)  # or Triton would report its objects as leaked
 
 OPTIONS = sys.argv[1:]
 IS_SPLIT = bool(os.environ.get("SEQSYNC_SPLIT"))

@@ -1,7 +1,9 @@
 """A rank's child inherits the variable, and may create the process group alone."""
 
+import sys
+
 import pytest
-from support.processes import finish
+from support.processes import TORCHRUN, finish
 
 # Like NCCL before its first collective, this backend does not wait for the other ranks.
 SCRIPT = """
@@ -31,8 +33,9 @@ SCRIPT = """
 
 @pytest.mark.slow
 @pytest.mark.thorough
-def test_the_child_of_one_rank_waits_for_nobody(place, torchrun):
-    run = torchrun("--local-addr=127.0.0.1", place.script(SCRIPT), SEQSYNC_SPLIT="auto")
+def test_the_child_of_one_rank_waits_for_nobody(place):
+    options = "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"
+    run = place.start(*TORCHRUN, *options, place.script(SCRIPT), SEQSYNC_SPLIT="auto")
     assert "the child has evaluated 2048" in finish(run)[0]
 
 
@@ -65,6 +68,6 @@ TRIALS = """
 
 @pytest.mark.slow
 @pytest.mark.thorough
-def test_a_rank_may_start_the_others_twice(place, forked_python):
-    run = place.start(forked_python, place.script(TRIALS), SEQSYNC_SPLIT="auto")
+def test_a_rank_may_start_the_others_twice(place):
+    run = place.start(sys.executable, place.script(TRIALS), SEQSYNC_SPLIT="auto")
     assert "both trials have ended" in finish(run)[0]

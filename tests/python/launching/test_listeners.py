@@ -181,6 +181,7 @@ def with_nccl(folder, mode):
 
 @pytest.mark.oldest
 @pytest.mark.parametrize(("mode", "interface"), [("no group", "lo"), ("variable", None)])
+@pytest.mark.needs_mock("an NCCL without ports")
 def test_gpus_on_one_host_need_no_port_for_a_store(gpus, tmp_path, mode, interface):
     """The mock's NCCL has no TCP sockets. A script with NCCL of its own chooses the interface."""
     assert gpus(with_nccl, tmp_path, mode) == [interface] * 2

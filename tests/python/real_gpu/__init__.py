@@ -25,10 +25,11 @@ def found():
 
 def variables_for_launcher(ranks):
     """Returns those of ranks that choose their GPU by LOCAL_RANK, modulo the number of GPUs."""
-    variables = {"CUDA_VISIBLE_DEVICES": ",".join(list(found())[:ranks])}
-    if ranks > len(found()):
-        variables["PYTHONPATH"] = str(SITE)
-    return variables
+    site = str(SITE) if ranks > len(found()) else None
+    return {
+        "CUDA_VISIBLE_DEVICES": ",".join(list(found())[:ranks]),
+        "PYTHONPATH": os.pathsep.join(filter(None, [site, os.environ.get("PYTHONPATH")])),
+    }
 
 
 def variables_for_helpers(ranks):

@@ -4,6 +4,7 @@ A case is a model with options, as in llama+lora+bf16. Each function returns the
 and a function that draws a rank's batch. The ranks' batches have unequal, odd lengths.
 """
 
+import os
 import sys
 
 import diffusers
@@ -28,10 +29,13 @@ TEXT = {
     "use_cache": False,
 }
 PROMPT_WIDTH = 256
+# Mock GPUs compute on the CPU. They only show that these tests still run.
+SHORTENING = 10 if "MOCK_GPU_BUILD" in os.environ else 1
+FRAME = 30, 52 // SHORTENING // 2 * 2
 
 
 def tokens_of(rank):
-    return 3001 - 677 * rank
+    return (3001 - 677 * rank) // SHORTENING
 
 
 def frames_of(rank):
@@ -53,7 +57,7 @@ def text_batch(tokens, options):
         follows_padding = mask.roll(1, 1) == 0
         batch["labels"][(mask == 0) | follows_padding] = -100
     if "packed" in options:
-        lengths = [1, 7, tokens // 2, 130]
+        lengths = [1, 7, tokens // 2, 130 // SHORTENING]
         lengths.append(tokens - sum(lengths))
         batch["position_ids"] = torch.cat([torch.arange(x) for x in lengths])[None]
     return batch
@@ -153,17 +157,18 @@ def wan(_):
     model = diffusers.WanTransformer3DModel(**sizes)
 
     def batch(rank):
-        return video_batch(torch.randn(1, 16, frames_of(rank), 30, 52), 512)
+        return video_batch(torch.randn(1, 16, frames_of(rank), *FRAME), 512)
 
     return model, model.blocks, batch
 
 
 def cogvideox(_):
-    sizes = {"num_attention_heads": 6, "num_layers": 2, "sample_height": 30, "sample_width": 52}
+    sizes = {"num_attention_heads": 6, "num_layers": 2}
+    sizes["sample_height"], sizes["sample_width"] = FRAME
     model = diffusers.CogVideoXTransformer3DModel(text_embed_dim=PROMPT_WIDTH, **sizes)
 
     def batch(rank):
-        return video_batch(torch.randn(1, frames_of(rank), 16, 30, 52), 226)
+        return video_batch(torch.randn(1, frames_of(rank), 16, *FRAME), 226)
 
     return model, model.transformer_blocks, batch
 
@@ -175,7 +180,7 @@ def hunyuan(_):
     )
 
     def batch(rank):
-        return video_batch(torch.randn(1, 16, frames_of(rank), 30, 52), 256) | {
+        return video_batch(torch.randn(1, 16, frames_of(rank), *FRAME), 256) | {
             "encoder_attention_mask": (torch.arange(256) < 41 + rank)[None],
             "pooled_projections": torch.randn(1, 768),
             "guidance": torch.tensor([6.0]),

@@ -12,6 +12,7 @@ import torch
 from support.gpus import join
 from support.processes import finish
 from support.split.jobs import Job, error
+from support.split.short import threshold
 from support.split.variable import set_variable
 
 import real_gpu
@@ -33,9 +34,9 @@ def die(*_):
     if step == 2 and os.environ["RANK"] == "1":
         os.kill(os.getpid(), signal.SIGKILL)
 
-layers[1].linear1.weight.register_hook(die)
+layers[1].register_forward_pre_hook(die)  # Later layers exchange heads in this turn.
 for step in range(4):
-    model(torch.randn(1, 2001, 64, device="cuda")).square().mean().backward()
+    model(torch.randn(1, 101, 64, device="cuda")).square().mean().backward()
     torch.cuda.synchronize()
     say("step", step)
 """
@@ -43,7 +44,8 @@ for step in range(4):
 
 @pytest.mark.gpu
 def test_a_killed_rank_ends_the_job_and_is_named(place):
-    variables = real_gpu.variables_for_launcher(2) | {"SEQSYNC_SPLIT": 2, "WORLD_SIZE": 2}
+    variables = real_gpu.variables_for_launcher(2)
+    variables |= {"SEQSYNC_SPLIT": 2, "SEQSYNC_SPLIT_ABOVE": 0, "WORLD_SIZE": 2}
     script = place.script(TRAINER)
     survivor, victim = (
         place.start(sys.executable, script, RANK=rank, LOCAL_RANK=rank, **variables)
@@ -56,6 +58,7 @@ def test_a_killed_rank_ends_the_job_and_is_named(place):
     assert "WORKER_LOST" in log and "rank 1" in log, log
 
 
+@threshold("0")
 def captures_after_turns(folder):
     """Each capture lasts until seqsync's thread has asked for the state of its events."""
     has_asked = threading.Event()
@@ -75,7 +78,7 @@ def captures_after_turns(folder):
     x = torch.ones(1024, device="cuda")
     asked = []
     for _ in range(5):
-        batch = job.batch(2001)
+        batch = job.batch()
         error(model(batch), batch).backward()
         with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
             y = x + 1

@@ -131,6 +131,7 @@ def test_cudnn_may_reuse_its_plans_for_other_clips(gpus, tmp_path, record_proper
     assert all(ratio <= ROUNDING_FACTOR for ratio in ratios)
 
 
+@threshold("0")
 def errors_with_triton(folder):
     from real_gpu.triton_kernel import Doubled
 

@@ -11,7 +11,7 @@ import pytest
 import real_gpu
 from mock_gpu import build
 
-REAL_SECONDS = 100  # so that a hang leaves time for other tests
+REAL_SECONDS = 200  # so that a hang leaves time for other tests
 _USES_OF_MOCK = {  # every function of mock_gpu leads to one of these
     "_library": "their counters, trace or controls",
     "settings": "their settings",

@@ -3,11 +3,14 @@
     python script_server.py SOCKET                  serves until its standard input ends
     python -S script_server.py SOCKET ARGUMENT ...  runs a script, or -m MODULE, in a fork of that
 
-The fork gets the caller's streams, variables and folder, and runs seqsync.pth as Python's start
-would. The caller passes on signals and the exit status, and its death kills the fork. A test of
-Python's start itself, or of who is whose parent, needs a real process.
+The fork gets the caller's streams, variables and folder, and then runs seqsync.pth. The caller
+passes on signals and the exit status, and its death kills the fork.
+
+A patch that must precede PyTorch's import comes too late here, like that of `init_process_group`.
+A test of such a patch, or of who is whose parent, needs a real process.
 """
 
+import atexit
 import gc
 import json
 import os
@@ -124,6 +127,7 @@ def main(path, *arguments):
 
     gc.freeze()  # or a fork's collector would copy every page
     gc.enable()
+    atexit.register(gc.unfreeze)  # or Triton would report its objects as leaked
     (arguments, variables, folder), streams = serve(path)
     become_caller(variables, folder, streams)
     run(arguments)

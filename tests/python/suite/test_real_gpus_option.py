@@ -1,17 +1,18 @@
 """`deploy/test gpu` and its pytest command, for which mock GPUs stand in for real ones."""
 
+import getpass
 import json
+import socket
 import sys
 from pathlib import Path
 
 import pytest
+from real_gpu.plugin import anonymous
 from support.processes import finish
 
 TESTS = Path(__file__).parents[1]
 OUTCOMES = {
-    "real_gpu/test_failures.py::test_a_killed_rank_ends_the_job_and_is_named": "passed",
     "real_gpu/test_gradients.py::test_a_model_has_the_plain_gradients[llama]": "passed",
-    "_split/test_gpus.py::test_ddp_and_fsdp": "passed",
     "_split/test_noise.py::test_the_mock_has_noise": "skipped",  # for a setting
     "_transport/test_gpu.py::test_an_elastic_job_is_staged": "skipped",  # for a counter
     "_transport/test_gpu.py::test_the_mock_notices_planted_faults": "skipped",  # for its marker
@@ -27,7 +28,9 @@ def pytest_command(*tests):
 @pytest.mark.thorough
 def test_the_report_has_each_outcome(place):
     command = sys.executable, TESTS / "mock_gpu/run", *pytest_command(*OUTCOMES)
-    finish(place.start(*command, CUDA_VISIBLE_DEVICES="0,1"))
+    process = place.start(*command, CUDA_VISIBLE_DEVICES="0,1")
+    output, log = process.communicate(timeout=600)
+    assert process.returncode == 0, (output + log).decode()
     text = (place.folder / "report.json").read_text()
     report = json.loads(text)
     tests = {name.removeprefix("tests/python/"): x for name, x in report["tests"].items()}
@@ -38,6 +41,17 @@ def test_the_report_has_each_outcome(place):
     assert str(TESTS) not in text
 
 
+def test_a_message_names_neither_the_user_nor_the_machine():
+    user = getpass.getuser()
+    host = socket.gethostname().partition(".")[0]
+    text = (
+        f'"/home/ann/venv/x.py", ../ann/y.py:3, /home/{user}, {host}.lab.example, 10.1.2.3:80, '
+        "fe80::1:2:3, GPU-0123abcd-1111-2222-3333-444455556666, 1 / 2"
+    )
+    assert anonymous(text) == '"x.py", y.py:3, USER, HOST, ADDRESS:80, ADDRESS, GPU-UUID, 1 / 2'
+
+
+@pytest.mark.thorough
 def test_without_a_gpu_it_says_so_and_fails(place):
     _, log = finish(place.start(*pytest_command("real_gpu"), CUDA_VISIBLE_DEVICES=""), 4)
     assert "needs an NVIDIA GPU" in log

@@ -118,6 +118,7 @@ class Place:
                 command = (entry / "cmdline").read_bytes()
                 if name.encode() in command and (
                     f"{self.tmp}/".encode() in command  # Only root reads a daemon's environment.
+                    or (entry / "cwd").readlink() == self.folder  # A fork has its server's.
                     or f"TMPDIR={self.tmp}\0".encode() in (entry / "environ").read_bytes()
                 ):
                     found.append(int(entry.name))

@@ -366,5 +366,6 @@ def _turns_of_decoding():
     return tuple(seqsync.torch.explain(net).batches)
 
 
+@pytest.mark.thorough
 def test_a_decoder_needs_no_turn_of_its_own_to_be_predicted(launch):
     assert launch(_turns_of_decoding)[0][0] == 2

@@ -198,6 +198,7 @@ def test_zero(launch, with_deepspeed):
     launch(_compare, 2, WITH_ZERO)
 
 
+@pytest.mark.thorough
 def test_mixed_precision(launch):
     launch(_compare, 2, [Setup(precision="bf16", accumulation=2, samples=6)])
 

@@ -264,6 +264,7 @@ def alone(job):
     job.log.extend(DataLoader([clip(job)], collate_fn=collate, **options))
 
 
+@pytest.mark.daemon_route
 def test_a_pipeline_on_one_rank_and_a_worker_call_it_alone(launch):
     launch(compare, alone)
 

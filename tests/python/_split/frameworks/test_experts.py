@@ -15,6 +15,7 @@ from support.versions import needs
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.prerelease,
     needs("transformers", "5.27", "expert parallelism"),
 ]
 
@@ -37,7 +38,6 @@ def in_plain_processes(launch_with_line, pretrained, count):
     )
 
 
-@pytest.mark.prerelease
 @pytest.mark.parametrize(
     "cp_size, sharding",
     [
@@ -55,7 +55,6 @@ def test_the_added_line(launch_with_line, pretrained, cp_size, sharding):
     assert_same(launch_with_line(run, workers, cp_size), expected)
 
 
-@pytest.mark.prerelease
 def test_seqsync_cp_size(launch_with_line, pretrained):
     def run(folder, added):
         cp_size_variable.set_variable("2")
@@ -64,7 +63,6 @@ def test_seqsync_cp_size(launch_with_line, pretrained):
     assert_same(launch_with_line(run, 4), in_plain_processes(launch_with_line, pretrained, 2))
 
 
-@pytest.mark.thorough
 def test_seqsync_split(launch_with_line, pretrained):
     def run(folder, added):
         sharding = {"fsdp_size": 4, "ep_size": 4}
@@ -75,7 +73,6 @@ def test_seqsync_split(launch_with_line, pretrained):
     launch_with_line(run, 4)
 
 
-@pytest.mark.prerelease
 def test_lora(launch_with_line, pretrained):
     def run(folder, added):
         return lora_run(folder, pretrained, {"fsdp_size": 4, "ep_size": 4}, added, True)

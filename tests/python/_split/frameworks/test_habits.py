@@ -148,6 +148,7 @@ def _habits(names):
         assert seqsync.torch.explain(model).split_share > 0.9
 
 
+@pytest.mark.cases(thorough=["plain"])
 @pytest.mark.parametrize(
     "names",
     ["plain", *(pytest.param(x, marks=pytest.mark.prerelease) for x in ("rare", "accumulating"))],
@@ -192,6 +193,7 @@ def _gathers_inside_the_model():
     return lines
 
 
+@pytest.mark.thorough
 def test_only_a_model_whose_experts_gather_takes_turns_as_a_whole(launch):
     (line,) = (x for x in launch(_gathers_inside_the_model)[0] if "its own turns" in x)
     assert "Contrastive" in line and "needs the batches of all ranks at once" in line

@@ -96,6 +96,7 @@ def enlarged_late(model, x, number):
     return error(model(x.repeat(1, 9, 1) if is_enlarged else x), 1)
 
 
+@pytest.mark.thorough
 def test_a_long_batch_at_each_position(launch):
     losses = usual_loss, trimming, with_a_collective, always_doubled, enlarged_late
     for usual, trimmed, with_collective, doubled, late in launch(routes_in, 2, *losses):
@@ -127,6 +128,7 @@ def _with_extra_calls(folder=None):
     return timers, [probes["long and whole"] for _, _, probes in runs]
 
 
+@pytest.mark.thorough
 def test_extra_calls_cost_no_turn_and_wait_for_no_timer(launch):
     assert launch(_with_extra_calls) == [([], [0, 0])] * 2
 
@@ -155,6 +157,7 @@ def _with_auto():
     return routes_in("auto", as_one_argument, make=TakesTheBatch)[0][:2]
 
 
+@pytest.mark.thorough
 def test_auto_splits_the_batch_that_does_not_fit(launch):
     assert launch(_with_auto) == [(ROUTES, [])] * 2
 

@@ -73,6 +73,7 @@ def own_loop():
     return sum(VARIABLE in line for line in lines)
 
 
+@pytest.mark.thorough
 def test_a_script_gets_its_padding_and_one_hint_unless_it_has_the_variable(launch):
     tiny()  # imports the library before the fork
     assert launch(own_loop) == [1, 0]
@@ -104,6 +105,7 @@ def evaluation(folder):
     assert with_logits() == pytest.approx(metrics, rel=1e-5)
 
 
+@pytest.mark.daemon_route
 @needs("torch", "2.9", "a profile of all threads")
 @pytest.mark.thorough
 def test_an_evaluation_skips_padding_if_it_needs_only_the_loss(launch, tmp_path):

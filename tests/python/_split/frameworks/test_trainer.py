@@ -157,6 +157,7 @@ def test_a_call_of_one_rank_runs_whole(launch, tmp_path):
     launch(compare, with_judge, tmp_path)
 
 
+@pytest.mark.daemon_route
 @pytest.mark.oldest
 @pytest.mark.thorough
 def test_state_teachers_and_evaluation(launch, tmp_path):

@@ -118,6 +118,7 @@ def imported():
         importlib.import_module(f"trl.trainer.{kind}_trainer")
 
 
+@pytest.mark.thorough
 @pytest.mark.xdist_group("frameworks")
 def test_sft(launch, tmp_path):
     launch(compare, functools.partial(of_all, {"SFT": case("SFT", texts)}), tmp_path)

@@ -48,6 +48,7 @@ def two_calls(job):
     job.train(model, lambda x, _: error(model(x), x) + error(model(x.flip(1)), x))
 
 
+@pytest.mark.thorough
 def test_the_results_are_those_of_the_plain_run(launch):
     loops = one_call, old_weight_is_read, checkpointed, two_calls
     launch(lambda: compare(2, cases("DDP", *loops)) and None)

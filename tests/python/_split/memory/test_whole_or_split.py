@@ -69,6 +69,7 @@ def validation_with_gradients_first(job):
 IN_EVAL_MODE = in_eval_mode, with_a_small_cache, validation_with_gradients_first
 
 
+@pytest.mark.thorough
 @needs_fsdp
 def test_a_sharded_model_in_eval_mode(launch):
     launch(compare, 2, [("FSDP2", loop) for loop in IN_EVAL_MODE])

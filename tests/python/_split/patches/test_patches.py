@@ -114,6 +114,7 @@ def with_ddp():
     assert unregistered() == ["torch.nn.modules.module.Module.cpu"]
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_a_scan_finds_only_the_patch_that_is_not_registered(launch):
     launch(with_ddp)

@@ -57,6 +57,7 @@ def _waits_by_step(calls):
     return probes["waits"]
 
 
+@pytest.mark.cases(thorough=["2"])
 @pytest.mark.parametrize("calls", [1, 2])
 def test_an_extra_micro_batch_waits_for_no_rank(launch, calls):
     common = [[True] * calls * min(map(len, lengths)) for lengths in STEPS]
@@ -127,6 +128,7 @@ def _lines_about_waits(seconds_of_wait, free_bytes):
     return sum("costs over a tenth of the time" in line for line in lines)
 
 
+@pytest.mark.cases(thorough=["4-65536-0"])
 @pytest.mark.parametrize(
     "seconds_of_wait, free_bytes, lines", [(4, 1 << 30, 1), (1, 1 << 30, 0), (4, 1 << 16, 0)]
 )

@@ -161,6 +161,7 @@ def _measured_and_then_whole():
     return lines, training.split_batches
 
 
+@pytest.mark.daemon_route  # On CPUs, only the C kernel has attention dropout.
 def test_whole_calls_after_a_measurement_have_the_plain_weights_and_masks(launch):
     lines, split_batches = launch(_measured_and_then_whole)[0]
     assert not split_batches
@@ -220,6 +221,7 @@ def _free_share_without_a_fraction():
     return room.free_bytes(torch.device("cuda", 0)) / unused
 
 
+@pytest.mark.needs_mock("memory that no other test uses")
 def test_an_allocator_without_a_limit_has_free_memory(gpus):
     (share,) = gpus(_free_share_without_a_fraction, workers=1)
     assert 0.9 < share <= 1
@@ -274,6 +276,7 @@ def _log_with_a_margin_of(free_over_needed):
     return sum("has split every batch" in line for line in lines)
 
 
+@pytest.mark.cases(thorough=["0.9-0"])
 @pytest.mark.parametrize("free_over_needed, lines", [(0.9, 0), (1.2, 1), (2, 0)])
 def test_one_line_says_if_the_plain_run_may_fit(launch, free_over_needed, lines):
     assert launch(_log_with_a_margin_of, free_over_needed)[0] == lines
