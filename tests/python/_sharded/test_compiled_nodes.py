@@ -24,7 +24,7 @@ from torch.utils import checkpoint
 import seqsync.torch
 from seqsync.torch._internals import compat
 
-pytestmark = needs("torch", "2.12", "capturing sharded tensors")
+pytestmark = [pytest.mark.prerelease, needs("torch", "2.12", "capturing sharded tensors")]
 
 
 def assert_outside_autocast():
@@ -359,6 +359,5 @@ def all_cases():
         case()
 
 
-@pytest.mark.thorough
 def test_special_nodes(ranks):
     ranks(all_cases)
