@@ -14,6 +14,7 @@ from suite import warm
 
 from seqsync import _session
 from seqsync.errors import UnsupportedError
+from seqsync.torch._transport import communicator
 
 # After one rank's exception, the others get this long to report its cause.
 GRACE_SECONDS = 2
@@ -26,8 +27,11 @@ class Failure(Exception):
 
 
 def leave_jobs():
+    """The communicators outlast a model, and so does the job that watches them."""
+    lasting = [links.watch._session for links in communicator._open.values() if links]
     for session in list(_session._open):
-        session.close()
+        if session not in lasting:
+            session.close()
     gc.collect()
 
 

@@ -264,3 +264,13 @@ def test_a_rank_that_stops_in_a_collective_is_named(ranks):
     results = ranks(stopped, *shared, workers=3, env={"SEQSYNC_STEP_TIMEOUT": "4s"})
     for error in results[::2]:
         assert "rank 1" in error and "TIMEOUT" in error, error
+
+
+def test_a_script_may_replace_bfloat16_by_a_wider_type(ranks):
+    def main():
+        context = Context(torch.nn.Module(), transport="device")
+        transport = context.runtime.group.transport
+        with mock.patch.object(torch, "bfloat16", torch.float64):
+            return transport.gather_integers([transport.rank + 1, 7, 9])
+
+    assert ranks(main) == [[[1, 2], [7, 7], [9, 9]]] * 2

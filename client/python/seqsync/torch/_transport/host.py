@@ -24,6 +24,8 @@ from seqsync.torch._transport.memory import borrow, on_host
 from seqsync.torch._transport.parts import dense_words, write_words
 from seqsync.torch._transport.ranges import ranged
 
+_BF16_BYTES = 2  # A script may have put another type in the place of `torch.bfloat16`.
+
 
 class HostExchange(Exchange):
     """K and V in shared memory. `step` and `index` name them to the C libraries."""
@@ -115,7 +117,7 @@ class HostTransport(Transport):
         """Returns each of the 32-bit `values` from all ranks, without the cost of tensors."""
         local = array.array("i", values)
         result = local * self.size
-        width = len(local) * local.itemsize // torch.bfloat16.itemsize
+        width = len(local) * local.itemsize // _BF16_BYTES
         source, _ = local.buffer_info()
         target, _ = result.buffer_info()
         counts = _equal_counts(self.size, width)
@@ -126,7 +128,7 @@ class HostTransport(Transport):
         """Sends a 32-bit `value` without a wait. The result waits for the least of all ranks."""
         local = array.array("i", [value])
         result = local * self.size
-        counts = _equal_counts(self.size, local.itemsize // torch.bfloat16.itemsize)
+        counts = _equal_counts(self.size, local.itemsize // _BF16_BYTES)
         handle = ctypes.c_void_p()
         arguments = local.buffer_info()[0], result.buffer_info()[0], counts, None, _c.BF16
         self._session.ledger.enter_call("all_gather")
