@@ -239,9 +239,10 @@ def in_dispatch_mode(compat):
 # What needs each feature, given `compat`.
 USES = {
     "DDP_BROADCASTS": lambda _: private_names.DDP_BROADCASTS.check(),
+    "INT8_PRODUCTS": lambda _: private_names.INT8_PRODUCTS.check(),
     "PROFILER": lambda compat: compat.is_profiling(),
     "RETAIN_GRAPH": lambda compat: compat.may_retain_graph(),
-    "SAVES": lambda _: writes.stopping_at_files(only_appends=False),
+    "SAVES": lambda _: writes.stopping_at_files(),
     "SELECTIVE": in_dispatch_mode,
     "STORAGE_USERS": lambda compat: compat.owns_storage(torch.ones(1)),
     "TRANSFORMS": in_vmap,

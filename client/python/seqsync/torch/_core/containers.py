@@ -68,18 +68,24 @@ def has_dict(value: object) -> bool:
 
 def attributes_of(value: object) -> dict[Attribute, object]:
     """Returns the attributes of an object in the order of their names, with its slots."""
+    found = dict(vars(value)) if type(value).__dictoffset__ else {}
+    found |= slot_values(value)
+    return {Attribute(name): found[name] for name in sorted(found, key=str)}
+
+
+def slot_values(value: object) -> dict[str, Any]:
     kind: type = type(value)
-    found = dict(vars(value)) if kind.__dictoffset__ else {}
-    for slot in _slots(kind):
+    found = {}
+    for slot in slots_of(kind):
         try:
             found[slot.__name__] = slot.__get__(value)
         except AttributeError:  # it has not been set
             continue
-    return {Attribute(name): found[name] for name in sorted(found, key=str)}
+    return found
 
 
 @functools.lru_cache(maxsize=1024)
-def _slots(kind: type) -> list[types.MemberDescriptorType]:
+def slots_of(kind: type) -> list[types.MemberDescriptorType]:
     members = (x for base in kind.__mro__ if "__slots__" in vars(base) for x in vars(base).values())
     return [x for x in members if isinstance(x, types.MemberDescriptorType)]
 

@@ -6,7 +6,7 @@ The defaults hold after `parallelize`. SEQSYNC_SPLIT fills the record once for e
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -14,12 +14,10 @@ from torch import nn
 
 
 class WeightChecks(NamedTuple):
-    """Says which weights the ranks compare before a call, and when."""
+    """Says which comparisons of the weights the ranks may leave out before a call."""
 
-    unused: Set[int] = frozenset()  # the ids of those that the call cannot reach
-    are_done: bool = False  # by an earlier turn of the call, and no weight has changed since
-    steps: int = 1  # that have the same weights, of which the first compares for all
-    are_forced: bool = False  # whatever the number of the step
+    are_equal: bool = False  # A turn has compared their values, and lent those that differ.
+    are_done: bool = False  # by an earlier turn of the call
 
 
 class Received(NamedTuple):

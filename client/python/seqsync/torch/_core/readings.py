@@ -17,7 +17,8 @@ from torch import Tensor
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
-from seqsync.torch._transport.memory import Download, checksum_on_device, upload
+from seqsync.torch._transport import hashes
+from seqsync.torch._transport.memory import Download, upload
 
 T = TypeVar("T")
 
@@ -86,9 +87,7 @@ class Readings:
 
     def _checksum(self, name: str, kind: _Kind, tensors: Sequence[Tensor]) -> int:
         """Returns the checksum of `tensors`. It waits for the GPU only if they are new."""
-        actual = checksum_on_device(tensors[0])
-        for x in tensors[1:]:
-            actual = 3 * actual + checksum_on_device(x)
+        actual = hashes.on_gpu((x.detach() for x in tensors), tensors[0].device)
         if any(x.is_inference() for x in tensors):  # nothing counts their writes
             return int(actual)
 

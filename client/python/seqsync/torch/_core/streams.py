@@ -102,6 +102,12 @@ def load_numpy() -> None:
     importlib.import_module("numpy.random")
 
 
+def hidden_generators() -> list[Any]:
+    """Returns the generators whose methods are the functions of `random` and of `numpy.random`."""
+    modules = filter(None, (random, sys.modules.get("numpy.random")))
+    return [vars(module)["triangular"].__self__ for module in modules]
+
+
 class _Stream(NamedTuple):
     """The global generator of one library."""
 

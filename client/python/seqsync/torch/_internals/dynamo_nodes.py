@@ -7,6 +7,7 @@ import enum
 import functools
 import itertools
 import types
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -284,6 +285,9 @@ def _as_argument(graph: Any, value: Any) -> Any:
         return value.as_proxy()
     if value.python_type() in (tuple, list):
         return value.python_type()(_as_argument(graph, value.items))
+    is_weak = value.python_type() is weakref.ref
+    if is_weak and isinstance(value.source, torch._dynamo.source.WeakRefCallSource):
+        return _object_input(graph, value.source.base)  # Dynamo names the referent instead.
     if value.source is not None:
         return _object_input(graph, value.source)
     class_source = getattr(value.mutation_type, "cls_source", None)

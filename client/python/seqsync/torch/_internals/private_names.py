@@ -233,6 +233,12 @@ STORAGE_USERS = Feature(
     fallback="the backward pass keeps a second copy of the gradients",
 )
 
+INT8_PRODUCTS = Feature(
+    "hashing weights on a GPU",
+    {"torch": "_int_mm"},
+    fallback="that takes several times as long",
+)
+
 SAVES = Feature(
     "noticing torch.save inside a split call",
     {"torch.serialization": "_open_zipfile_writer"},
@@ -361,7 +367,8 @@ COMPILE = Feature(
         "torch._dynamo": """
             config.accumulated_recompile_limit config.assume_static_by_default
             config.patch config.recompile_limit config.suppress_errors
-            exc.Unsupported source.LocalSource symbolic_convert.InstructionTranslatorBase.step
+            exc.Unsupported source.LocalSource source.WeakRefCallSource
+            symbolic_convert.InstructionTranslatorBase.step
             types.ConvertFrameReturn types.FrameAction types.FrameExecStrategy""",
         "torch._dynamo.guards.GuardBuilder": """
             DICT_NOT_CONTAINS EMPTY_NN_MODULE_HOOKS_DICT ID_MATCH SEQUENCE_LENGTH""",

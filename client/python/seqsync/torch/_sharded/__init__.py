@@ -14,6 +14,7 @@ Read these first, in this order:
     evaluate.py      runs the rule, or else the operator on whole tensors
     decisions.py     remembers what the rule has decided, for equal calls
     moves.py         the collectives that change a layout
+    earlier_tensors.py  which plain tensors existed before a pass
     operand_log.py   what the operators of a pass get besides sharded tensors
     operand_check.py checks that all ranks have computed with the same values
     unseen_writes.py refuses a write through `.data` between a call and its backward pass

@@ -6,6 +6,8 @@ pass must also have done what the first one did.
 
 Unlike a comparison with a whole call, this needs no further pass, and dropout does not disturb it.
 
+A weight, or a tensor that existed before a turn, must have the same bits on all ranks.
+
 Note [Noise of kernels]
 Some kernels give other last bits each time, and a top-k or a comparison can turn such a bit into
 another index. Neither may end a run. So two logs are read in order, up to their first difference:
@@ -88,6 +90,7 @@ class _Entry(NamedTuple):
     text: str  # the operator, with its integers and shapes
     scalars: list[float]
     summaries: list[np.ndarray | int]  # of its tensors; a checksum for integers and flags
+    exact: list[int | None]  # a checksum of each that existed before the pass
     is_result: bool
     nodes: Sequence[LoggedNode]  # of a compiled function
     skipped_axes: list[tuple[int, ...]]  # of each tensor, which is large and expanded along them
@@ -102,6 +105,11 @@ class _Entry(NamedTuple):
     @property
     def floats(self) -> list[np.ndarray]:
         return [x for x in self.summaries if not isinstance(x, int)]
+
+    def has_other_bits(self, other: _Entry) -> bool:
+        """Returns whether a tensor differs that both passes have found, and none has computed."""
+        pairs = zip(self.exact, other.exact, strict=False)
+        return any(x != y for x, y in pairs if x is not None and y is not None)
 
     def is_near(self, other: _Entry, limit: float, least_norm: float = 0) -> bool:
         """Returns whether both have the same text, and their floats differ by at most `limit`."""
@@ -209,6 +217,8 @@ class Operands:
             if node := _faulty_node(mine.nodes, theirs.nodes):
                 return f"{node.name} at {node.line}" if node.line else str(mine.place)
             mine, theirs = _comparable(mine, theirs)
+            if mine.has_other_bits(theirs) and not (mine.is_result and theirs.is_result):
+                return str(mine.place)
             has_same_indices = mine.checksums == theirs.checksums
             if has_same_indices and mine.is_near(theirs, 0):
                 continue
@@ -253,8 +263,9 @@ class Operands:
     @functools.cached_property
     def _digest(self) -> int:
         """Sums up the whole log. It is usually equal on all ranks, and nothing more is sent."""
-        values = self._values
-        checksums = [x if isinstance(x, int) else zlib.crc32(x.tobytes()) for x in values]
+        checksums = list(map(_checksum_of, self._values))
+        for position, exact in self._log.exact.items():
+            checksums[position] = checksums[exact]
         rows = [
             (x.name, x.numbers, x.graph.digest, list(map(checksums.__getitem__, x.tensors)))
             for x in self._log.entries
@@ -284,12 +295,17 @@ class Operands:
         earlier = self._forward._record.operators if self._forward else []
         return _Record(earlier + operators, trained_outputs, other_outputs)
 
+    def _exact_checksum(self, position: int) -> int | None:
+        exact = self._log.exact.get(position)
+        return None if exact is None else _checksum_of(self._values[exact])
+
     def _with_values(self, logged: LoggedOperator) -> _Entry:
         return _Entry(
             place=f"{logged.name} at {logged.file}:{logged.line}",
             text=repr((logged.name, [float if type(x) is float else x for x in logged.numbers])),
             scalars=[x for x in logged.numbers if type(x) is float],
             summaries=[self._values[i] for i in logged.tensors],
+            exact=list(map(self._exact_checksum, logged.tensors)),
             is_result=logged.is_result,
             nodes=logged.graph.nodes,
             skipped_axes=[self._log.skipped_axes[i] for i in logged.tensors],
@@ -334,10 +350,17 @@ def _comparable(x: _Entry, y: _Entry) -> tuple[_Entry, _Entry]:
     An owner may compute with its expanded tensor, and the other ranks with a dense copy.
     """
     are_alike = list(map(operator.eq, x.skipped_axes, y.skipped_axes))
-    return (
-        x._replace(summaries=list(itertools.compress(x.summaries, are_alike))),
-        y._replace(summaries=list(itertools.compress(y.summaries, are_alike))),
-    )
+
+    def reduced(entry: _Entry) -> _Entry:
+        summaries = list(itertools.compress(entry.summaries, are_alike))
+        exact = list(itertools.compress(entry.exact, are_alike))
+        return entry._replace(summaries=summaries, exact=exact)
+
+    return reduced(x), reduced(y)
+
+
+def _checksum_of(value: np.ndarray | int) -> int:
+    return value if isinstance(value, int) else zlib.crc32(value.tobytes())
 
 
 def _faulty_node(mine: Sequence[LoggedNode], theirs: Sequence[LoggedNode]) -> LoggedNode | None:

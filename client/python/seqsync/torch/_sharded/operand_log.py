@@ -2,7 +2,7 @@
 
     x = x * SETTINGS["strength"] + self.table[:length]    # a number, and a plain tensor
 
-Each rank takes these from its own process. operand_check.py compares the
+Each rank takes these from its own process, as it does its weights. operand_check.py compares the
 ranks' logs. A sharded operand needs no entry, since it follows from earlier ones. A result that
 leaves the sharded tensors gets one, as that of `item()` does, since it may come back as an operand.
 
@@ -29,8 +29,9 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync._patching import patched
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, fsdp1
 from seqsync.torch._sharded.call import SplitCall, running
+from seqsync.torch._sharded.earlier_tensors import EarlierTensors
 from seqsync.torch._sharded.semantics.views import root_of
 from seqsync.torch._sharded.tensor import Sharded, is_split
 from seqsync.torch._transport.memory import StartedChecksum, start_checksum
@@ -107,21 +108,26 @@ class Unchanged(NamedTuple):
 
 
 class OperandLog:
-    """The operators of one pass. That of a backward pass gets the log of its `forward` pass.
+    """The operators of one pass.
 
-    Weights usually need no entry. With helpers, `compared` has the names of those that are equal
-    on all ranks, by their id. The log then has such a name, or else a checksum.
+    Args:
+        weight_names: Has a name for each weight whose values the ranks have compared, by its id.
+            The log has that name, or else a checksum of the weight.
+        earlier: Tells which plain tensors must be exactly equal on all ranks.
     """
 
     def __init__(
-        self, forward: OperandLog | None = None, compared: Mapping[int, str] | None = None
+        self, weight_names: Mapping[int, str], earlier: EarlierTensors | None = None
     ) -> None:
-        self._forward = forward
-        self._compared = compared
+        self._weight_names = weight_names
+        self._earlier = earlier
+        self._forward: OperandLog | None = None
         self.entries: list[LoggedOperator] = []
         self.summaries: list[Tensor | StartedChecksum | Unchanged] = []  # a tensor for floats
         self.values: list[np.ndarray | int] = []  # the same on the host, once it has been checked
         self.skipped_axes: list[tuple[int, ...]] = []  # for each summary; see `_expanded_axes`
+        # For the summary of each earlier tensor, the position of one that has all its bits
+        self.exact: dict[int, int] = {}
         self.weights: set[int] = set()  # the ids of the parameters among the operands
         self.plain: set[int] = set()  # likewise of the other plain tensors, or of their bases
         self.has_16_bits = False
@@ -137,6 +143,12 @@ class OperandLog:
         self._positions: weakref.WeakKeyDictionary[Any, dict[Hashable, int]]
         self._positions = weakref.WeakKeyDictionary()
         self._chosen = WeakIdKeyDictionary()  # the tensors that follow from such a choice
+
+    def for_backward(self, is_unchanged: bool = True) -> OperandLog:
+        """Returns the log for a backward pass. With `is_unchanged`, it reuses our summaries."""
+        log = OperandLog(self._weight_names, self._earlier)
+        log._forward = self if is_unchanged else None
+        return log
 
     def run(
         self,
@@ -279,9 +291,7 @@ class OperandLog:
             elif kind is Tensor:
                 self._describe_tensor(x, entry)
             elif kind is nn.Parameter:
-                self.weights.add(id(x))
-                if self._compared is not None:
-                    self._describe_weight(x, self._compared.get(id(x)), entry)
+                self._describe_weight(x, x, entry)
             elif kind in _NUMBERS or (kind is str and is_constant(x)):
                 entry.numbers.append(x)
             elif kind is tuple or kind is list:
@@ -294,34 +304,55 @@ class OperandLog:
                 entry.numbers.append(x.item())
             elif isinstance(x, float):
                 entry.numbers.append(float(x))
+            elif id(x) in self._weight_names and isinstance(x, Tensor):  # It is quantized.
+                self._describe_weight(x, x, entry)
         return sharded
 
     def _describe_tensor(self, x: Tensor, entry: LoggedOperator) -> None:
         if not _is_dense(x):
             return
-        if isinstance(base := compat.base_of(x), nn.Parameter):  # weights.py compares those
-            self.weights.add(id(base))
-            if self._compared is not None:
-                self._describe_weight(x, self._compared.get(id(base)), entry)
+        if isinstance(base := compat.base_of(x), nn.Parameter):
+            self._describe_weight(x, base, entry)
             return
         self.plain.add(id(base))
         key = x.storage_offset(), x.shape, x.stride(), x.dtype, compat.write_count(x)
         positions = self._positions.setdefault(x.untyped_storage(), {})
         if key not in positions:
-            positions[key] = len(self.summaries)
-            self.skipped_axes.append(_expanded_axes(x))
-            self.summaries.append(self._unchanged(x, key) or summary(x))
+            positions[key] = self._add_summaries(x, self._unchanged(x, key))
             self.has_16_bits |= x.is_floating_point() and x.itemsize == 2
         entry.numbers.append(tuple(x.shape))
         entry.tensors.append(positions[key])
 
-    def _describe_weight(self, p: Tensor, name: str | None, entry: LoggedOperator) -> None:
-        if name is not None:  # An alias such as `self.active_head` may lead to another weight.
+    def _add_summaries(self, x: Tensor, unchanged: Unchanged | None) -> int:
+        """Returns the position of the summary of `x`. An earlier tensor may get a checksum too."""
+        own = unchanged or summary(x)
+        position = self._add_summary(own, _expanded_axes(x))
+        if isinstance(own, Tensor) and self._earlier and self._earlier.has(x):
+            is_whole = len(own) == x.numel()
+            self.exact[position] = position if is_whole else self._add_summary(_checksum(x))
+        return position
+
+    def _add_summary(
+        self, value: Tensor | StartedChecksum | Unchanged, skipped_axes: tuple[int, ...] = ()
+    ) -> int:
+        self.skipped_axes.append(skipped_axes)
+        self.summaries.append(value)
+        return len(self.summaries) - 1
+
+    def _describe_weight(self, x: Tensor, weight: Tensor, entry: LoggedOperator) -> None:
+        """Adds `x`, which is the `weight` or a view of it.
+
+        Even equal weights need their names, since the ranks add up the gradients by those.
+        """
+        self.weights.add(id(weight))
+        if x is not weight:
+            entry.numbers.append((x.storage_offset() - weight.storage_offset(), *x.shape))
+        if name := self._weight_names.get(id(weight)):
             entry.numbers.append(name)
-            return
-        entry.tensors.append(len(self.summaries))
-        self.skipped_axes.append(())
-        self.summaries.append(compat.unrecorded(start_checksum)(p))
+        elif not (fsdp1.is_managed(weight) or hasattr(weight, "ds_id")):  # which are gathered
+            position = self._add_summary(_checksum(x))
+            self.exact[position] = position
+            entry.tensors.append(position)
 
     def _unchanged(self, x: Tensor, key: Hashable) -> Unchanged | None:
         forward = self._forward
@@ -445,12 +476,22 @@ def _expanded_axes(x: Tensor) -> tuple[int, ...]:
     return tuple(axis for axis, stride in enumerate(x.stride()) if not stride and x.size(axis) > 1)
 
 
-@compat.unrecorded
-def summary(x: Tensor) -> Tensor | StartedChecksum:
-    """Returns a few numbers that change with `x`. It reads `x` once, and waits for no GPU."""
+def _unexpanded(x: Tensor) -> Tensor:
     x = x.detach()
     for axis in _expanded_axes(x):
         x = x.narrow(axis, 0, 1)
+    return x
+
+
+@compat.unrecorded
+def _checksum(x: Tensor) -> StartedChecksum:
+    return start_checksum(_unexpanded(x))
+
+
+@compat.unrecorded
+def summary(x: Tensor) -> Tensor | StartedChecksum:
+    """Returns a few numbers that change with `x`. It reads `x` once, and waits for no GPU."""
+    x = _unexpanded(x)
     if x.is_complex():
         x = torch.view_as_real(x.resolve_conj())
     if not x.is_floating_point() or x.itemsize == 1:

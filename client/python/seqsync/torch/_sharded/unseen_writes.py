@@ -20,7 +20,8 @@ from torch.autograd.function import BackwardCFunction
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded import operand_log
-from seqsync.torch._transport.memory import Download, bits_of
+from seqsync.torch._transport.memory import Download
+from seqsync.torch._transport.parts import as_bytes, dense_words
 
 _COPIED_BYTES = 1 << 20  # A larger tensor is summed up, and is not kept alive.
 # The nodes of views, and of the operators with which seqsync gathers an output
@@ -107,4 +108,4 @@ def _values(x: Tensor) -> Tensor:
     values = x.detach() if x.nbytes <= _COPIED_BYTES else operand_log.summary(x)
     if not isinstance(values, Tensor):
         values = torch.stack([torch.as_tensor(part, device=x.device) for part in values])
-    return bits_of(values)
+    return as_bytes(dense_words(values, values.device))

@@ -34,6 +34,7 @@ from seqsync.errors import Error
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._sharded.call import RunningTurn, running
 from seqsync.torch._split.decision.reasons import Reason, Why
+from seqsync.torch._split.sending.files import HeldWrites
 
 
 class Phase(enum.Enum):
@@ -126,6 +127,7 @@ class CallState:
         self.fit_reason: Reason | None = None  # for the route that this rank's batch would need
         self.memory: tuple[float, ...] = ()  # as in its `Assessment`
         self.has_logged_route = False
+        self.held_writes = HeldWrites()
         self.was_too_large = False  # it has run whole, and out of memory
         self.is_measured = False  # by a forward pass, after which it has begun again
         self.has_result = False  # it has run whole, and only serves the turns of those that were

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import io
-import itertools
 import math
 import zlib
 from collections import Counter
@@ -15,11 +13,11 @@ from typing import Any
 import torch
 
 from seqsync.torch._internals.compat import unrecorded
-from seqsync.torch._transport.parts import as_bytes, dense_words, parts_of
+from seqsync.torch._transport import hashes
+from seqsync.torch._transport.parts import dense_words, parts_of
 
 nccl_bytes: Counter[torch.device] = Counter()  # that our communicators have taken as they opened
 
-_WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 _PART = 1 << 22
 _PRIME = 0xFFFFFFFB
 _MULTIPLIER = 0x9E3779B1
@@ -104,7 +102,8 @@ def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
 
 def start_checksum(tensor: torch.Tensor) -> StartedChecksum:
     """Takes the checksum of the present bits of `tensor`, without a wait for its GPU."""
-    return [checksum_on_device(x) if x.is_cuda else checksum(x) for x in parts_of(tensor)]
+    parts = parts_of(tensor)
+    return [hashes.on_gpu([x], x.device) if x.is_cuda else hashes.on_host([x]) for x in parts]
 
 
 def stack_checksums(started: Sequence[StartedChecksum]) -> torch.Tensor | None:
@@ -149,37 +148,6 @@ class Digest:
     @unrecorded
     def value(self) -> int:
         return zlib.crc32(repr((self._shapes, finish_checksums(self._checksums))).encode())
-
-
-def read_bytes(rows: Sequence[torch.Tensor]) -> list[bytes]:
-    """The bytes of many small tensors with one axis, at the cost of one wait for each device."""
-    numbers_by_kind: dict[torch.device, dict[torch.dtype, list[int]]] = {}
-    for number, x in enumerate(rows):
-        numbers_by_kind.setdefault(x.device, {}).setdefault(x.dtype, []).append(number)
-    results = [b""] * len(rows)
-    for by_dtype in numbers_by_kind.values():
-        joined = [as_bytes(torch.cat([rows[i] for i in numbers])) for numbers in by_dtype.values()]
-        host = torch.cat(joined).cpu()
-        file = io.BytesIO(ctypes.string_at(host.data_ptr(), host.nbytes))
-        for number in itertools.chain(*by_dtype.values()):
-            results[number] = file.read(rows[number].nbytes)
-    return results
-
-
-def bits_of(x: torch.Tensor) -> torch.Tensor:
-    """The bytes of a plain tensor, on its device. They are a view if `x` is contiguous."""
-    return as_bytes(dense_words(x, x.device))
-
-
-def checksum_on_device(x: torch.Tensor) -> torch.Tensor:
-    """A checksum of a plain tensor, which stays on its device."""
-    words = bits_of(x).view(_WORDS[min(x.itemsize, 4)])
-    total = torch.zeros((), dtype=torch.int64, device=x.device)
-    for number, part in enumerate(words.split(_PART)):
-        z = torch.arange(number * _PART, number * _PART + len(part), device=x.device) << 32
-        z = (z + part + 1) * 0x2545F4914F6CDD1D  # products wrap around
-        total += ((z ^ (z >> 31)) * 0x3C79AC492BA7B653).sum()
-    return total
 
 
 def checksum(tensor: torch.Tensor) -> int:

@@ -42,7 +42,6 @@ class Drift:
 
     def __init__(self) -> None:
         # All as of the latest comparison.
-        self._digests: dict[str, int] = {}
         self._writes: dict[str, int] = {}
         self._optimizer_steps = 0
 
@@ -50,26 +49,25 @@ class Drift:
         """Raises on every rank if a weight differs by more than rounding. Collective."""
         if group.size == 1:
             return
-        in_full = {name for name, x in weights.items() if not differences.is_offloaded(x, device)}
-        digests = differences.digests(differences.parts_by_name(weights), in_full)
-        found = differences.lasting(group, lambda: differences.differences(group, weights, digests))
+        found = differences.lasting(group, lambda: differences.differences(group, weights, device))
         if found:
             name = found[0].name
             is_slight = all(_is_slight(weights[each.name], each.excess) for each in found)
-            update = self._update(name, weights[name], digests[name]) if is_slight else None
+            update = self._update(name, weights[name]) if is_slight else None
             is_stochastic = _is_stochastic(group.objects(update))
             remedy = _STOCHASTIC_ROUNDING if is_stochastic else _ON_EVERY_RANK
             raise Error(f"{found[0].text}; {remedy}", "PARAMETER_MISMATCH")
-        self._digests = digests
         self._writes = {name: compat.write_count(x) for name, x in weights.items()}
         self._optimizer_steps = replicas.optimizer_steps()
 
-    def _update(self, name: str, x: Tensor, digest: int) -> _Update | None:
+    def _update(self, name: str, x: Tensor) -> _Update | None:
         """Returns what has happened to the weight `x`, unless it is unchanged or unknown."""
-        if self._digests.get(name, digest) == digest:
+        if name not in self._writes:
             return None
         writes = compat.write_count(x) - self._writes[name]
         steps = replicas.optimizer_steps() - self._optimizer_steps
+        if not (writes or steps):
+            return None
         random_states = tuple(streams.torch_digests(x.device))
         return _Update((writes, steps, replicas.learning_rates()), random_states)
 

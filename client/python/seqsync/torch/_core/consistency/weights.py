@@ -6,14 +6,12 @@ A script may change them between two calls, on all ranks or on some:
     model.load_state_dict(expert, assign=True)      # frozen: each rank keeps what it has loaded
 
 Ranks that compute a call together need the same frozen weights, so they compare them before each
-call. A write through `.data` leaves no trace in a parameter, and so they always compare a sample.
-They read all of a weight if PyTorch shows a change: another tensor, version counter or address.
+call. A write through `.data` leaves no trace in a parameter, and so they always hash them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Container, Mapping
 
 import torch
 from torch import Tensor, nn
@@ -21,19 +19,11 @@ from torch import Tensor, nn
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.averaging import experts, owners
 from seqsync.torch._core.consistency import differences, replicas
-from seqsync.torch._internals import compat
+from seqsync.torch._internals import compat, tree
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.parts import is_wrapper
 
 Named = Mapping[str, Tensor]
-
-
-class _Stamp(NamedTuple):
-    """What PyTorch tells of a change to a weight, without a read of it."""
-
-    identity: int
-    writes: list[int]
-    addresses: list[int]
 
 
 def of_module(module: nn.Module, parameters: Mapping[str, nn.Parameter]) -> dict[str, Tensor]:
@@ -77,7 +67,8 @@ class Weights:
 
     def __init__(self) -> None:
         self.shapes: dict[str, tuple[int, ...]] = {}
-        self._stamps: dict[str, _Stamp] = {}  # of the frozen ones, when the ranks last agreed
+        self.log_names: dict[int, str] = {}  # see the function of that name
+        self._hashed: set[str] = set()  # the names of the frozen ones that the ranks have read
         self._accepted: list[int] = []  # digests that have differed only by rounding
 
     def new(self, weights: Named) -> dict[str, Tensor]:
@@ -97,64 +88,65 @@ class Weights:
 
     def forget_comparisons(self) -> None:
         """For a group with other members."""
-        self._stamps = {}
         self._accepted = []
 
     def compare(
         self,
         group: Group,
+        module: nn.Module,
         weights: Named,
         device: torch.device,
         others: Mapping[str, object],
-        unused: Container[int],
+        are_equal: bool,
     ) -> set[str]:
         """Raises on all ranks of `group` unless they can compute a call on `device` together.
 
-        They must have the same new, trainable and frozen weights. The same message compares
-        `others`, and the result names those of them that differ. Collective.
+        They must have the same new, trainable and frozen weights. With `are_equal`, the caller has
+        compared their values. The same message compares `others`, and the result names those of
+        them that differ. Collective.
         """
         if group.size == 1:
             return set()
         weights = _under_first_names(weights)
         new = self.new(weights)
-        frozen = {name: x for name, x in weights.items() if not (x.requires_grad or name in new)}
-        frozen = {name: x for name, x in frozen.items() if id(x) not in unused}
-        parts = differences.parts_by_name(frozen)
-        stamps = {name: _stamp(x, parts[name]) for name, x in frozen.items()}
-        changed = {
-            name for name, x in frozen.items() if self._has_changed(name, x, stamps[name], device)
-        }
-        digests = differences.digests(parts, in_full=changed)
         trainable = [name for name, x in weights.items() if x.requires_grad]
+        frozen = {name: x for name, x in weights.items() if not (x.requires_grad or name in new)}
+        frozen = {} if are_equal else frozen
+        sampled = differences.offloaded(frozen, device)
+        digest = differences.digest(frozen, device, set(sampled))
 
-        differing = group.compare(weights=(list(new), trainable, digests), **others)
+        own = list(new), trainable, list(frozen), sampled, digest
+        differing = group.compare(weights=own, **others)
         checksums = differing.pop("weights", None)
-        if checksums and checksums != self._accepted:
+        if not checksums:
+            self._hashed = frozen.keys() - sampled
+            self._accepted = []
+        elif checksums != self._accepted:
             replicas.check_trainable(group, weights)
             _check_equally_new(group, new)
-            _check_frozen(group, frozen, digests)
+            self._hashed = _check_frozen(group, frozen, device)
             self._accepted = checksums
-        self._stamps |= stamps
+        self.log_names = {} if are_equal else log_names(module, frozen, self._hashed)
         return set(differing)
 
-    def _has_changed(self, name: str, x: Tensor, stamp: _Stamp, device: torch.device) -> bool:
-        earlier = self._stamps.get(name)
-        if earlier is None or not replicas.is_marked_equal(x):  # its id may be that of a freed one
-            return True
-        if differences.is_offloaded(x, device):
-            return (earlier.identity, earlier.writes) != (stamp.identity, stamp.writes)
-        return earlier != stamp
+
+def log_names(module: nn.Module, compared: Named, hashed: Container[str]) -> dict[int, str]:
+    """Returns, by id, the name that stands for a weight in the log of operands.
+
+    Of the `compared` weights, only the `hashed` ones get a name. The log hashes any other itself.
+    """
+    names = {id(p): name for name, p in tree.named_parameters(module).items()}
+    for position, entry in enumerate(compat.fsdp_parameters(module)):
+        names |= dict.fromkeys(entry.ids, f"number {position} of FSDP2")
+    for x in compared.values():
+        names.pop(id(x), None)
+    return names | {id(compared[x]): x for x in sorted(compared) if x in hashed}
 
 
 def _under_first_names(weights: Named) -> Named:
     """One rank may have a second name for a weight, as in a decoder that it has built alone."""
     names: dict[int, str] = {}
     return {name: x for name, x in weights.items() if names.setdefault(id(x), name) == name}
-
-
-def _stamp(x: Tensor, parts: Sequence[Tensor]) -> _Stamp:
-    writes = [compat.write_count(each) for each in (x, *parts)]
-    return _Stamp(id(x), writes, [part.data_ptr() for part in parts])
 
 
 def _check_equally_new(group: Group, new: Named) -> None:
@@ -171,16 +163,19 @@ def _check_equally_new(group: Group, new: Named) -> None:
             )
 
 
-def _check_frozen(group: Group, frozen: Named, digests: Mapping[str, int]) -> None:
-    """Digests also differ if only some ranks have read a weight in full."""
-    names = differences.differing_names(group.objects(digests))
-    suspects = {name: frozen[name] for name in names}
-    if found := differences.lasting(group, lambda: differences.first_difference(group, suspects)):
+def _check_frozen(group: Group, frozen: Named, device: torch.device) -> set[str]:
+    """Bears differences of rounding. Returns the names of the weights that it has read."""
+    comparison = differences.compare(group, frozen, device)
+    suspects = {name: frozen[name] for name in comparison.differing}
+    if found := differences.lasting(
+        group, lambda: differences.differences(group, suspects, device)
+    ):
         raise Error(
-            f"{found.text}; these ranks may compute a call together, so load or swap frozen "
+            f"{found[0].text}; these ranks may compute a call together, so load or swap frozen "
             "weights alike on all of them; only different groups of cp_size may have their own",
             "PARAMETER_MISMATCH",
         )
+    return comparison.hashed
 
 
 def check_not_distributed(group: Group, module: nn.Module, weights: Named) -> None:
@@ -195,7 +190,8 @@ def check_not_distributed(group: Group, module: nn.Module, weights: Named) -> No
     names = [name for name in markers if experts.is_expert(weights[name])]
     if markers and not names:
         marked = {name: weights[name] for name in markers}
-        names = [difference.name for difference in differences.differences(group, marked)]
+        found = differences.differences(group, marked, torch.device("cpu"))
+        names = [difference.name for difference in found]
     if names:
         raise UnsupportedError(
             f"parameter {names[0]} is marked as differing between ranks ({markers[names[0]]}), but "

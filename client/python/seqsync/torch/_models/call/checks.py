@@ -37,7 +37,7 @@ class CallChecks:
         self._line = source_line()
         self._device = device
         self._arithmetic = arithmetic
-        self._log = OperandLog()
+        self._log = OperandLog(call.runtime.weights.log_names)
         self._forward: Operands | None = None
         self._is_forward_due = False
         self._has_begun_backward = False
@@ -61,7 +61,7 @@ class CallChecks:
         self._is_forward_due = True
         trains = any(x.requires_grad for x in outputs)
         if trains:
-            self._call.backward_log = OperandLog(self._log)
+            self._call.backward_log = self._log.for_backward()
             self._writes = UnseenWrites([*inputs, *filter(is_saved_result, whole)])
             late_hooks.refuse(module, whole)
         # An elastic job may have other ranks by the next call.
@@ -81,7 +81,7 @@ class CallChecks:
         """Checks both passes, before the optimizer can use their gradients. Collective."""
         self._check_forward()
         if log := self._call.backward_log:
-            self._call.backward_log = OperandLog(self._log)
+            self._call.backward_log = self._log.for_backward()
             self._check(self._ended(log, []))
         self._writes.check(self._line)
 

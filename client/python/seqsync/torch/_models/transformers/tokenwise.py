@@ -31,6 +31,7 @@ from seqsync.torch._models.wrap import (
     run,
     wrap,
 )
+from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
 from seqsync.torch._sharded.compiled import tiles
 from seqsync.torch._sharded.interop import new_memory, traced
@@ -119,6 +120,8 @@ def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     if not _has_whole_tokens(x, routing) or not _can_run_locally(call, module):
         return (yield args, kwargs)
 
+    if log := operand_log.current():  # which sees no operator on plain shards
+        log.add(type(module).__name__, module.parameters())
     x.is_used |= torch.is_grad_enabled()
     # Experts need a token to stay in the autograd graph.
     adds_token = _is_experts(type(module).forward) and not x.local.numel()

@@ -64,7 +64,6 @@ class Reducer:
     must_be_called = False  # a call that goes around the wrapper is not a usual training call
     averages_once = False  # for each call, however many backward passes it has
     is_due = False  # a call outside `no_sync` has not been averaged yet
-    has_own_gradients = False  # the latest training call was under `no_sync`
     averages = 0  # that seqsync has begun in DDP's place
     on_average: Callable[[], None] | None = None  # precedes each of those
     is_in_join = False  # of DDP, which drops the gradients that a rank has when it joins
@@ -284,7 +283,6 @@ class DdpReducer(Reducer):
                 output = original(output)
             ddp.require_forward_param_sync = syncs
             self.is_due |= syncs
-            self.has_own_gradients = not self.is_due
             return output
 
         def count_ranks(original: Callable[[object], Any], joinable: object) -> object:
@@ -399,7 +397,7 @@ class DdpReducer(Reducer):
     def armed(self, loss: Tensor) -> Iterator[Tensor]:
         """Yields `loss` as a tensor whose backward pass averages the gradients."""
         ddp: Any = self._ddp()
-        self.is_due = self.has_own_gradients = False
+        self.is_due = False
         self.averages += 1
         if self.on_average and not self.has_joined_ranks:  # which average without coming here
             self.on_average()

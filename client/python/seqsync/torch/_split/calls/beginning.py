@@ -35,7 +35,6 @@ from seqsync.torch._split.prediction.planner import TurnPlan
 from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.sending.packing import Packed
-from seqsync.torch._split.state import frozen
 from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.turns import request
 from seqsync.torch._split.turns.call import CallInTurns
@@ -346,13 +345,12 @@ class Beginning:
             limits = model.short_calls.limits(module, self._has_gradients)
             kind = fitting_facts.kind_of_call(model, module)
             learning = request.Learning(limits, kind, fitting_facts.position_of_call(model))
-        trains_copies = self._has_gradients and not model.gathers
         options = request.CallDetails(
             offer=self._state.offer,
             needs_padding=not (step and step.reads_only_loss),
             runs_whole=runtime.group.rank in plan.whole,
             only_measures=plan.only_measures,
-            own_writes=model.weights.own_writes if trains_copies else None,
+            is_first=not model.changing,
             learning=learning,
             may_allocate=model.has_new_memory.get((module, self._has_gradients), True),
             changing=model.changing.get(module),
@@ -388,16 +386,21 @@ class Beginning:
     def _check_averaged(self, saved: request.Request, summaries: Sequence[Summary]) -> None:
         """Raises if the ranks' weights have diverged, since no wrapper averages them."""
         model = self._model
-        if saved.has_gradients and not (model.reducer.must_be_called or model.communicates):
-            if frozen.differ(model.runtime, saved.weights.trainable, exactly=model.is_found):
-                raise ObstacleError(Reason.NEVER_AVERAGED)
+        name = saved.own_weights.trained
+        if not (name and saved.has_gradients):
+            return
+        if not (model.reducer.must_be_called or model.communicates):
+            raise ObstacleError(Reason.NEVER_AVERAGED)
         # As long as the weights are equal, the script may be averaging those gradients itself.
         if any(x.has_skipped_weights for x in summaries):
-            if frozen.differ(model.runtime, saved.weights.trainable, exactly=True):
-                raise ObstacleError(Reason.NO_LONGER_AVERAGED)
+            raise ObstacleError(Reason.NO_LONGER_AVERAGED)
         if any(x.bypasses_ddp for x in summaries):
-            if frozen.differ(model.runtime, saved.weights.trainable, exactly=False):
-                raise ObstacleError(Reason.BYPASSES_DDP)
+            raise ObstacleError(Reason.BYPASSES_DDP)
+        if not saved.own_weights.obstacle:
+            model.run.report(
+                f"sends trainable weights such as {name} in each turn, which is slow, since they "
+                "differ between the ranks; load and update them alike on all ranks"
+            )
 
     def _check_state(self, saved: request.Request, is_second_attempt: bool) -> None:
         """Raises if the model reaches something that turns could not lend or undo."""

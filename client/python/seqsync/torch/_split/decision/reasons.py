@@ -35,6 +35,13 @@ class Reason(enum.Enum):
     # calls/routes.py
     TURNED_OFF = _Entry(WHOLE, "the job has one rank, or the script splits the model itself")
     ASKED_WHOLE = _Entry(WHOLE, "it is inside seqsync.torch.unsplit")
+    OUTDATED_CASTS = _Entry(
+        WHOLE,
+        "the script has updated weights inside one torch.autocast block. PyTorch then goes on with "
+        "its casts of the old weights, also without seqsync, so they do not learn. Put only the "
+        "forward pass and the loss inside that block",
+        True,
+    )
     TRACED = _Entry(WHOLE, "it is being traced, for a compiler or as a CUDA graph")
 
     # joining.py, for any call

@@ -27,7 +27,8 @@ from seqsync.torch._internals import compat
 from seqsync.torch._sharded.interop import custom, functions
 from seqsync.torch._split.helpers import pickler
 from seqsync.torch._split.sending import contents
-from seqsync.torch._split.state.reach import Reach, is_unpatched_apply, shown
+from seqsync.torch._split.state.paths import shown
+from seqsync.torch._split.state.reach import Reach, is_unpatched_apply
 from seqsync.torch._split.state.saved import COPIED_ELEMENTS
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.parts import as_bytes, is_dense
@@ -224,9 +225,9 @@ def refresh(
     It reads all of them, since 8-bit optimizers and `.data` write without a trace. Of an offloaded
     frozen weight, it reads only a sample, unless that is among the `written` ones.
     """
-    in_full = {name for name, x in weights.items() if not differences.is_offloaded(x, device)}
-    own = differences.digests(differences.parts_by_name(weights), in_full.union(written))
-    if group.compare(weights=own):
+    sampled = set(differences.offloaded(weights, device)).difference(written)
+    if group.compare(weights=differences.digest(weights, device, sampled)):
+        own = {name: differences.digest({name: x}, device, sampled) for name, x in weights.items()}
         names = differences.differing_names(group.objects(own))
         send(group, [weights[name] for name in names])
 

@@ -518,7 +518,7 @@ class _OrderedCall(turn.HelpedCall):
         (script,) = _scripts
         if self.model not in script.copies:
             return script.helpers.loss or "the helpers have had to drop their copy of the model"
-        if self._request.state.weights.have_changed():
+        if self._request.state.weights.changed():
             return "the script has changed weights since the call"
         return None
 

@@ -15,7 +15,7 @@ from seqsync.torch._internals import compat, fsdp1, tree
 from seqsync.torch._split.backward import weight_hooks
 from seqsync.torch._split.backward.local_gradients import LocalGradients
 from seqsync.torch._split.model.wrapped import WrappedModel
-from seqsync.torch._split.state.weight_access import OwnWrites, gradients_of
+from seqsync.torch._split.state.weight_access import gradients_of
 
 
 class KeptGradients(NamedTuple):
@@ -32,7 +32,6 @@ class TrainedWeights:
         self._model = model
         self.hooked: list[weight_hooks.HookedWeight] = []  # as of the latest call
         self.local_gradients = LocalGradients(self.leaves, model.run.report)
-        self.own_writes = OwnWrites()
         self.of_call: list[Tensor] | None = None  # the `leaves` in a backward pass with helpers
         self.kept_gradients: KeptGradients | None = None  # since the latest first turn
         # Those that its turns have trained, by id

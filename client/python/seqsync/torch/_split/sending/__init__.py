@@ -7,6 +7,7 @@ The modules:
     objects.py     says which objects hold the state of a model
     values.py      says which of those attributes can be sent
     contents.py    reads and rewrites what one mutable object holds
+    files.py       lets only the owner write to the files that the model has open
     own_device.py  translates values that name a rank's GPU
     own_logits.py  lets the owner compute its logits alone
 """

@@ -24,6 +24,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from seqsync.torch._core.containers import slot_values, slots_of
+
 GENERATORS = torch.Generator, random.Random, np.random.Generator, np.random.RandomState
 OPAQUE = Tensor, np.ndarray, *GENERATORS
 SEQUENCES = list, deque, set
@@ -63,6 +65,17 @@ class NamesAmong(Names):
 
     def read(self) -> dict[str, Any]:
         return {name: x for name, x in self.table().copy().items() if name in (self.names or ())}
+
+
+class Slots(Names):
+    """Selects the slots of an object, such as a dataclass with `slots=True`."""
+
+    def __init__(self, owner: object) -> None:
+        super().__init__(owner, [x.__name__ for x in slots_of(type(owner))])
+
+    def table(self) -> dict[str, Any]:
+        """Returns a copy."""
+        return slot_values(self.owner)
 
 
 _TABLES = dict, Names
@@ -266,6 +279,10 @@ def _assign(x: Any, key: Any, value: object) -> None:
         x, key = Names(x, ()), "cell_contents"
     if not isinstance(x, Names):
         table = x
+    elif isinstance(x, Slots):  # A frozen dataclass refuses `setattr`.
+        owner = x.owner
+        object.__delattr__(owner, key) if is_removed else object.__setattr__(owner, key, value)
+        return
     elif isinstance(x.owner, type | types.CellType):  # which have no dict to write to
         delattr(x.owner, key) if is_removed else setattr(x.owner, key, value)
         return

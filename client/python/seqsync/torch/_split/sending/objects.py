@@ -26,6 +26,10 @@ _OF_EVERY_MODULE = frozenset(vars(nn.Module())) - {"training"}
 
 _PROCESS_PACKAGES = _packages.PROCESS_OBJECTS | sys.stdlib_module_names
 _PLAIN_BASES = abc.ABC, typing.Generic, types.SimpleNamespace, *argparse.Namespace.__mro__
+# The classes of these packages only hold other objects, unlike a logger or a thread.
+_HOLDERS = {"builtins", "collections", "csv", "_csv", "functools"}
+_INTERFACES = {"contextlib", "typing"}  # A class of the script may derive from theirs too.
+_OF_INTERPRETER = BaseException, types.FrameType, types.TracebackType, types.CodeType, property
 _FUNCTIONS = types.FunctionType, types.MethodType, functools.partial
 
 
@@ -48,5 +52,29 @@ def is_function(value: object) -> bool:
 @functools.lru_cache(maxsize=1024)
 def is_plain(kind: type) -> bool:
     """Returns whether `kind` is a class of the script, or of a library of models."""
-    bases = [base for base in kind.__mro__ if base not in _PLAIN_BASES]
-    return _PROCESS_PACKAGES.isdisjoint(str(base.__module__).partition(".")[0] for base in bases)
+    return _PROCESS_PACKAGES.isdisjoint(_packages_of(kind))
+
+
+@functools.lru_cache(maxsize=1024)
+def may_hold_state(kind: type) -> bool:
+    """Returns whether `kind` is plain, a holder such as `UserDict`, or the script's own holder."""
+    if issubclass(kind, _OF_INTERPRETER) or hasattr(kind, "cache_info"):  # It must keep its dict.
+        return False
+    home = str(kind.__module__)
+    if _packages.package_of(home) in sys.stdlib_module_names:
+        return _packages_of(kind) <= _HOLDERS
+    if _packages.is_installed(str(getattr(sys.modules.get(home), "__file__", ""))):
+        return is_plain(kind)
+    return _PROCESS_PACKAGES.isdisjoint(_packages_of(kind) - _HOLDERS - _INTERFACES)
+
+
+@functools.lru_cache(maxsize=1024)
+def has_only_attributes(kind: type) -> bool:
+    """Returns whether the dict and the slots of an instance are all its state."""
+    bases = set(kind.__mro__) - set(_PLAIN_BASES)
+    return may_hold_state(kind) and all(x.__dictoffset__ or "__slots__" in vars(x) for x in bases)
+
+
+def _packages_of(kind: type) -> set[str]:
+    bases = (base for base in kind.__mro__ if base not in _PLAIN_BASES)
+    return {_packages.package_of(str(base.__module__)) for base in bases}

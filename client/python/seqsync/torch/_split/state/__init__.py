@@ -3,6 +3,10 @@
 The files:
 
     reach.py            finds a model's attributes, variables and generators
+    paths.py            names them alike on all ranks
+    uses.py             estimates which of them a call can use
+    links.py            notices that one leads to another module or weight on each rank
+    unsaved.py          recognizes iterators, files and other objects that no turn can save
     script_code.py      reads the names in the script's bytecode
     thread_uses.py      finds the values that the script's other threads name
     outlets.py          recognizes the values through which a model could act outside its process
@@ -12,6 +16,6 @@ The files:
     large/              lends large containers in chunks, and sends each chunk once
     borrowed.py         lends the large results of earlier calls only if a pass reads them
     other_threads.py    keeps what the script's other threads assign during a pass
-    frozen.py           lends frozen weights that differ between the ranks
+    own_weights.py      lends the weights that differ between the ranks
     weight_access.py    notices writes to the weights, and uses of their gradients
 """

@@ -48,7 +48,8 @@ from seqsync.torch._split.sending import contents, own_device
 from seqsync.torch._split.sending.contents import Edit, Items, Key
 from seqsync.torch._split.sending.packing import Packed, SentLate, is_dense, pack
 from seqsync.torch._split.sending.snapshot import Edits, StateSnapshot, View
-from seqsync.torch._split.state.reach import HOOK_TABLES, SENT_BYTES, Reach, mutables_in, shown
+from seqsync.torch._split.state.paths import mutables_in, shown
+from seqsync.torch._split.state.reach import HOOK_TABLES, SENT_BYTES, Reach
 from seqsync.torch._split.state.saved import COPIED_ELEMENTS, SavedState
 
 Joined = tuple[dict[str, torch.Size], Tensor]  # the shapes of some tensors, and all their elements

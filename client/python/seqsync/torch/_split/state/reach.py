@@ -11,8 +11,8 @@ container; see Note [Large containers] in large/__init__.py.
 Note [Missed state]
 Python cannot tell in advance what a call will read, so this search is an estimate. It follows the
 names in the bytecode, and skips libraries and objects with threads. A call takes no turn if the
-search meets its limit, a queue, or a value that another thread changes or would see changed.
-Otherwise it only decides what a turn gets from its owner. Its mistakes have these effects:
+search meets its limit, a queue, an iterator, or a value that another thread changes or would see
+changed. Otherwise it only decides what a turn gets from its owner. Its mistakes have these effects:
 
 - An object that the call does not use is saved and lent in vain.
 - A missed value that differs between the ranks gives them different operators or operands.
@@ -28,6 +28,7 @@ from __future__ import annotations
 import argparse
 import concurrent.futures
 import functools
+import gc
 import io
 import itertools
 import multiprocessing.queues
@@ -37,7 +38,7 @@ import threading
 import types
 import weakref
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Set
+from collections.abc import Collection, Iterable, Set
 from typing import Any
 
 import numpy as np
@@ -45,21 +46,33 @@ import torch
 from torch import Tensor, nn
 
 from seqsync import _packages
+from seqsync.torch._core import streams
 from seqsync.torch._core.containers import SCALARS, has_dict
 from seqsync.torch._internals import compat, fsdp1, tree
 from seqsync.torch._split.sending import contents, objects
 from seqsync.torch._split.sending.contents import Names
+from seqsync.torch._split.sending.files import Writer
 from seqsync.torch._split.sending.packing import SentLate
 from seqsync.torch._split.sending.values import CONTAINERS, is_data, is_flat, is_mutable, is_scalar
-from seqsync.torch._split.state import outlets, script_code
+from seqsync.torch._split.state import outlets, script_code, unsaved
 from seqsync.torch._split.state.large import sizes
+from seqsync.torch._split.state.links import Links
+from seqsync.torch._split.state.paths import (
+    DEPTH_MAX,
+    OF_SLOTS,
+    OF_WEIGHT,
+    is_parent,
+    items_of,
+    mutables_in,
+    shown,
+)
 from seqsync.torch._split.state.thread_uses import ThreadUses, id_of_table
+from seqsync.torch._split.state.uses import Uses
 from seqsync.torch._transport.parts import is_wrapper
 
 Place = tuple[str, Any]  # the path of a table, and a key
 
 SENT_BYTES = 1 << 28  # of a tensor, or of those in a large container
-_DEPTH_MAX = 100  # attributes and items between a module or a function and an object
 _OUTLET_DEPTH_MAX = 4  # a file beyond that usually belongs to the script's trainer or logger
 _OBJECTS_MAX = 20_000  # that the search visits, with some more for each module
 _OBJECTS_PER_MODULE = 16
@@ -77,7 +90,6 @@ HOOK_TABLES = tuple(
     for name, table in sorted(vars(nn.Module()).items())
     if isinstance(table, dict) and "hooks" in name and "state_dict" not in name
 )
-_OF_WEIGHT = " attributes"  # follows the path of a weight, in that of its attributes
 _DATA = Tensor, np.ndarray, *CONTAINERS
 _NAMESPACES = argparse.Namespace, types.SimpleNamespace, threading.local
 _QUEUES = (
@@ -87,6 +99,7 @@ _QUEUES = (
 _WEAK_REFERENCES = frozenset([weakref.ref, weakref.WeakMethod, *weakref.ProxyTypes])
 _NAMED_FUNCTIONS = types.FunctionType, types.BuiltinFunctionType
 _QUEUE_METHODS = "put", "put_nowait", "get_nowait", "qsize"
+_UNNAMED_METHODS = {"__call__", "__next__", "__enter__", "__exit__", "__iadd__", "__setitem__"}
 _MACHINES = concurrent.futures.Executor, threading.Thread, torch.Stream, torch.cuda.Stream
 
 
@@ -117,6 +130,10 @@ class Reach:
         self.scalars: dict[str, dict[Any, Any]] = {}  # by the path of their table, and their key
         self.data: dict[Place, Any] = {}  # the other values that can be sent, likewise
         self.unsent: dict[str, Tensor] = {}  # the tensors that are too large to send, by path
+        self.loose: list[str] = []  # the paths of tensors and arrays in no table, as in a default
+        self.files: list[Writer] = []
+        self.global_generators: set[int] = set()  # the ids of those that it has a method of
+        self.links = Links()
         self.outlet: str | None = None  # describes a file or a logger, whose writes would last
         self.outlets: list[tuple[Any, Any, object]] = []  # for helpers; each in its table and key
         self._fixed_outlets: list[str] = []  # describes those that are in no table
@@ -137,6 +154,10 @@ class Reach:
         self._seen: set[int] = set()
         self._seen_modules: set[int] = set()  # the ids of their attributes
         self._module_classes: set[type] = set()
+        self.uses = Uses(self._module_classes)
+        self._unsaved: list[tuple[str, object]] = []  # files, iterators and the like, by path
+        self._lone_weights: dict[str, Tensor] = {}  # that belong to no module, by path
+        self._of_libraries: set[str] = set()  # the paths of tables that only their code names
         self._followed: set[tuple[type, bool, int]] = set()  # see `_add_class`
         self._packages: set[str] = set()  # that define its modules
         self._tables: dict[int, tuple[str, Names, set[str]]] = {}  # by the id of their owner
@@ -170,6 +191,7 @@ class Reach:
             self.obstacle = (
                 f"it can reach the queue {shown(path)}, whose items no turn can put back"
             )
+        self._sort_unsaved()
 
     @property
     def may_have_obstacle(self) -> bool:
@@ -197,6 +219,27 @@ class Reach:
     def _note_fixed_outlets(self, place: str, values: Iterable[object]) -> None:
         if self._is_for_helpers and any(map(outlets.is_outlet, values)):
             self._fixed_outlets.append(f"native code or a logger, loader or optimizer in {place}")
+
+    def _sort_unsaved(self) -> None:
+        """Lists the files whose writes a pass can leave out. Any other object is an obstacle."""
+        for path, x in self._unsaved:
+            if unsaved.is_file(x) and unsaved.is_only_written(x, self.uses.named):
+                self.files += unsaved.writers_of(x)
+            elif self.uses.has_object(x):
+                text = f"it uses {shown(path)}, whose state no turn can put back"
+                self.obstacle = self.obstacle or text
+
+    def weights_beside(self, model: nn.Module) -> dict[str, Tensor]:
+        """Returns the plain weights outside `model` that a call may use, by path."""
+        inside = set(map(id, tree.all_parameters(model)))
+        found = {
+            k: p for k, p in (self.weights | self._lone_weights).items() if id(p) not in inside
+        }
+        return {
+            f".{path}": p
+            for path, p in found.items()
+            if _is_plain_weight(p) and self.uses.has_path(path) and p.untyped_storage().nbytes()
+        }
 
     def _find_unread_containers(self) -> None:
         reads_tables = "vars" in self._variables or "__dict__" in self._names_in_calls
@@ -312,7 +355,7 @@ class Reach:
     def wait_for_threads(self) -> None:
         """Waits for the work that the model has given to its thread pools."""
         values = [x for machine in self.machines for x in list(vars(machine).values())]
-        values += [x for each in values for _, x in _items(each)]
+        values += [x for each in values for _, x in items_of(each)]
         futures = [x for x in values if isinstance(x, concurrent.futures.Future)]
         concurrent.futures.wait(futures, _WAIT_SECONDS)
 
@@ -320,8 +363,7 @@ class Reach:
         """Returns the weights that only the model's own code would write to during a pass."""
         if self.machines or len({p.device for p in self.weights.values()}) > 1:  # it swaps blocks
             return {}
-        plain = {path: p for path, p in self.weights.items() if type(p) is nn.Parameter}
-        return {path: p for path, p in plain.items() if not (p.is_meta or fsdp1.is_managed(p))}
+        return {path: p for path, p in self.weights.items() if _is_plain_weight(p)}
 
     def _add_sharded_weights(self, module: nn.Module) -> None:
         """Adds the sharded weights of FSDP2, which a module does not show while it is gathered."""
@@ -332,16 +374,26 @@ class Reach:
     def _add_weights(self, prefix: str, module: nn.Module) -> None:
         for name, p in compat.parameters_of(module).items():
             if p is not None and id(p) not in self._seen and not fsdp1.is_managed(p):
-                self._add_weight(f"{prefix}.{name}".lstrip("."), p)
+                path = self.links.first[id(p)] = f"{prefix}.{name}".lstrip(".")
+                self._add_weight(path, p)
+            elif id(p) in self.links.first:
+                self._add_link(prefix, name, id(p))
         for i, shard in enumerate(fsdp1.shards_of(module) if fsdp1.is_unit(module) else ()):
             if id(shard) not in self._seen:
                 self._add_weight(f"{prefix}.shard {i}".lstrip("."), shard)
+
+    def _add_link(self, prefix: str, name: str, key: int) -> None:
+        """Notes a further name of a submodule or a weight."""
+        path = f"{prefix}.{name}".lstrip(".")
+        if self.links.first[key] != path:
+            self.links.further[path] = key
+            self.uses.add_name(path, name)
 
     def _add_weight(self, path: str, p: Tensor) -> None:
         self._seen.add(id(p))
         if not hasattr(p, "ds_id"):  # of ZeRO-3
             self.weights[path] = p
-        self._unentered_weights[f"{path}{_OF_WEIGHT}"] = p
+        self._unentered_weights[f"{path}{OF_WEIGHT}"] = p
 
     def _add_attributes_of_weights(self) -> None:
         """Adds the scalars among them, and the other values that the code found so far names.
@@ -368,6 +420,9 @@ class Reach:
         self._seen_modules.update(map(id, map(vars, found.values())))
         self._seen.update(map(id, found.values()))
         self.modules += found.values()
+        self.links.first.update(zip(map(id, map(vars, found.values())), found, strict=True))
+        if sum(map(len, map(compat.modules_of, found.values()))) >= len(found):  # It is no tree.
+            self._add_links_of_children(found)
         self._objects_left += _OBJECTS_PER_MODULE * len(found)
         for path, module in found.items():
             self._add_weights(path, module)
@@ -397,6 +452,16 @@ class Reach:
                 self._packages.add(_packages.package_of(type(module).__module__))
             self._add_class(type(module))
 
+    def _add_links_of_children(self, modules: dict[str, nn.Module]) -> None:
+        for path, module in modules.items():
+            for name, child in compat.modules_of(module).items():
+                key = id(getattr(child, "__dict__", None))
+                if self.links.first.get(key, "").lstrip(".") not in (
+                    "",
+                    f"{path}.{name}".lstrip("."),
+                ):
+                    self._add_link(path, name, key)
+
     def _add_table(self, path: str, table: Any, values: dict[Any, Any], depth: int) -> None:
         """Adds the `values` of a dict, or the attributes of an object.
 
@@ -423,11 +488,18 @@ class Reach:
             elif type(x) is Tensor and is_data(x):
                 self.unsent[f"{path}.{key}"] = x
             else:
-                if sizes.can_be_copied(x):
-                    self.shapes[f"{path}.{key}"] = _shape_of(x)
-                if self._is_for_helpers:
-                    self._note_outlet(table, key, x)
-                self._pending.append((f"{path}.{key}", x, depth + 1))
+                self._add_other(path, table, key, x, depth)
+
+    def _add_other(self, path: str, table: Any, key: object, x: object, depth: int) -> None:
+        """Adds a value of a table that cannot be sent, and so is entered."""
+        if sizes.can_be_copied(x):
+            self.shapes[f"{path}.{key}"] = _shape_of(x)
+        if self._is_for_helpers:
+            self._note_outlet(table, key, x)
+        has_names = isinstance(table, Names) or path in self._owners
+        if has_names and path not in self._of_libraries:
+            self.uses.add_name(f"{path}.{key}", key)
+        self._pending.append((f"{path}.{key}", x, depth + 1))
 
     def _add_data(self, path: str, key: object, x: object) -> None:
         if not is_mutable(x):
@@ -449,6 +521,11 @@ class Reach:
         if kind in _WEAK_REFERENCES and self._is_for_helpers:
             self._pending.append((path, referent_of(x), depth))
             return
+        self.uses.paths[id(x)].append(path)
+        if issubclass(kind, nn.Module | nn.Parameter):
+            key = id(vars(x)) if issubclass(kind, nn.Module) else id(x)
+            if key in self.links.first:
+                self.links.further[path] = key
         if id(x) in self._seen:
             return
         if issubclass(kind, nn.Module):
@@ -457,14 +534,26 @@ class Reach:
         if issubclass(kind, type):
             self._add_class(x)
             return
-        if issubclass(kind, Tensor) or self._add_if_large(path, x):
+        if issubclass(kind, Tensor | np.ndarray):
+            self._add_loose(path, x)
             return
-        if depth > _DEPTH_MAX or not self._objects_left:
+        if self._add_if_large(path, x):
+            return
+        if depth > DEPTH_MAX or not self._objects_left:
             text = f"it refers to too many objects to save, such as {shown(path)[:200]}"
             self.obstacle = self.obstacle or text
             return
         self._objects_left -= 1
         self._enter(path, x, depth)
+
+    def _add_loose(self, path: str, x: Any) -> None:
+        if type(x) is nn.Parameter and id(x) not in self.links.first:
+            self.links.first[id(x)] = path
+            self._lone_weights[path] = x
+        elif type(x) in (Tensor, np.ndarray) and _can_be_sent(x):
+            self._seen.add(id(x))
+            self.objects[path] = x
+            self.loose.append(path)
 
     def _enter(self, path: str, x: Any, depth: int) -> None:
         kind: Any = type(x)
@@ -476,20 +565,38 @@ class Reach:
             self.outlet = self.outlet or _describe_outlet(path, x)
         if issubclass(kind, _QUEUES):
             self._queues.append(path)
+        elif unsaved.is_file(x) or unsaved.cannot_be_saved(x):
+            self._unsaved.append((path, x))
         elif objects.is_function(x):
             self._add_function(path, x)
         elif issubclass(kind, contents.GENERATORS):
-            self.objects[path] = x
+            self._add_generator(path, x)
         elif issubclass(kind, CONTAINERS):
             self._add_container(path, x, depth)
         elif kind is types.ModuleType:
             if self._is_of_script(x.__name__):
                 self._restricted(x.__name__, x)
-        elif kind is types.BuiltinMethodType:  # such as `taken.append`
-            self._names_in_calls.add(x.__name__)  # The code may know it by another name.
-            self._pending.append((path, x.__self__, depth))
-        elif kind is threading.local or (objects.is_plain(kind) and has_dict(x)):
+        elif kind is threading.local or objects.has_only_attributes(kind):
             self._add_object(path, x, depth)
+        elif objects.may_hold_state(kind):
+            self._add_referents(path, x, depth)
+
+    def _add_generator(self, path: str, x: object) -> None:
+        """A turn lends a global one as a stream. See turns/other_draws.py."""
+        if any(x is each for each in streams.hidden_generators()):
+            self.global_generators.add(id(x))
+        else:
+            self.objects[path] = x
+
+    def _add_referents(self, path: str, x: Any, depth: int) -> None:
+        """Enters a native object, such as the method `taken.append` or a writer of `csv`."""
+        if type(x) is types.BuiltinMethodType:
+            self._names_in_calls.add(x.__name__)  # The code may know it by another name.
+        if has_dict(x) and objects.is_plain(type(x)):
+            self._add_object(path, x, depth)
+            return
+        values = gc.get_referents(x)
+        self._push(path, enumerate(x for x in values if not isinstance(x, type)), depth + 1)
 
     def _add_container(self, path: str, x: Any, depth: int) -> None:
         if isinstance(x, dict):
@@ -498,10 +605,12 @@ class Reach:
         if not isinstance(x, tuple | frozenset):
             self.objects[path] = x
         if not isinstance(x, set | frozenset):
-            self._push(path, _items(x), depth + 1)
+            self._push(path, items_of(x), depth + 1)
 
     def _add_object(self, path: str, x: object, depth: int) -> None:
-        if any(isinstance(value, _MACHINES) for value in list(vars(x).values())):
+        attributes = dict(vars(x)) if has_dict(x) else {}
+        slots = contents.Slots(x)
+        if any(isinstance(value, _MACHINES) for value in (attributes | slots.read()).values()):
             self.machines.append(x)  # it follows what this rank has in its memory
             return
         package = _packages.package_of(type(x).__module__)
@@ -509,10 +618,18 @@ class Reach:
             return
         self._add_class(type(x), only_named=True)
         self.classes.add(type(x))
-        if not path.startswith("function"):
+        is_of_script = type(x) in _NAMESPACES or self._is_of_script(type(x).__module__)
+        if not is_of_script:
+            self._of_libraries |= {path, f"{path}{OF_SLOTS}"}
+        is_entered = is_of_script or package in sys.stdlib_module_names
+        if slots.names and (is_entered or not path.startswith("function")):
+            self._add_table(f"{path}{OF_SLOTS}", slots, slots.read(), depth)
+        if not has_dict(x):
+            return
+        if not path.startswith("function") or (is_entered and not is_of_script):
             self._owners[path] = type(x)
-            self._add_table(path, Names(x, None), dict(vars(x)), depth)
-        elif type(x) in _NAMESPACES or self._is_of_script(type(x).__module__):
+            self._add_table(path, Names(x, None), attributes, depth)
+        elif is_of_script:
             self._restricted(path, x)  # it may be the script's trainer, with all its data
 
     def _add_class(self, kind: type, only_named: bool = False) -> None:
@@ -525,6 +642,7 @@ class Reach:
                 continue
             self._seen.add(id(base))
             names = self._restricted(f"{base.__module__}.{base.__qualname__}", base)
+            names.update(_UNNAMED_METHODS & vars(base).keys())
             if not only_named:
                 names.update(name for name, x in vars(base).copy().items() if _method_of(x))
 
@@ -547,6 +665,7 @@ class Reach:
             values = (x for _, cell in cells for x in contents.read(cell).values())
             self._push(path, enumerate(filter(callable, values)), 0)
             return
+        self.uses.functions.append(function)
         self._names |= attributes
         self._variables |= variables
         defaults = *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()
@@ -625,17 +744,6 @@ def used_by_thread(path: str) -> str:
     return f"both the model and another thread use {shown(path)}"
 
 
-def shown(path: str) -> str:
-    """Returns a path as the user would write it."""
-    return (
-        path.removeprefix("function ").replace(" buffers", "").replace(_OF_WEIGHT, "").lstrip(".")
-    )
-
-
-def is_parent(path: str, others: Iterable[str]) -> bool:
-    return any(x.startswith(f"{path}.") for x in others)
-
-
 def _shape_of(x: Any) -> object:
     """Returns the length of `x`, or the keys of the values that a table cannot lend."""
     if not isinstance(x, dict):
@@ -643,6 +751,10 @@ def _shape_of(x: Any) -> object:
     named = {k: y for k, y in contents.read(x).items() if type(k) in SCALARS}
     keys = [k for k, y in named.items() if not (is_scalar(y) or isinstance(y, _DATA))]
     return keys, len(x) - len(named)
+
+
+def _is_plain_weight(p: Tensor) -> bool:
+    return type(p) is nn.Parameter and not (p.is_meta or fsdp1.is_managed(p))
 
 
 def _has_data_in_attributes(p: Tensor) -> bool:
@@ -659,34 +771,8 @@ def _attributes_of(module: nn.Module) -> dict[str, Any] | Names:
     return contents.AllNamesBut(module, views) if views else vars(module)
 
 
-def mutables_in(path: str, x: Any) -> Iterator[tuple[str, Any]]:
-    """Yields `x` and the objects inside it, if they can change. A copy of `x` has equal paths."""
-    seen = set()
-    pending = deque([(path, x, 0)])
-    while pending:
-        path, x, depth = pending.popleft()
-        if id(x) in seen or depth > _DEPTH_MAX or callable(x):
-            continue
-        seen.add(id(x))
-        if not isinstance(x, (*contents.OPAQUE, *CONTAINERS)):
-            if not (objects.is_plain(type(x)) and has_dict(x)):  # type: ignore[arg-type]
-                continue
-            x = vars(x)
-        if not isinstance(x, tuple | frozenset):
-            yield path, x
-        inner = ((i, item) for i, item in _items(x) if type(item) not in SCALARS)
-        pending.extend((f"{path}[{i}]", item, depth + 1) for i, item in inner)
-
-
-def _items(x: object) -> Iterable[tuple[int, Any]]:
-    """Returns the numbered values of a copy of `x`, which another thread may be changing."""
-    if isinstance(x, dict):
-        return enumerate(list(dict.values(x)))
-    return enumerate(list(x)) if isinstance(x, list | tuple | deque) else ()
-
-
 def _describe_outlet(path: str, x: Any) -> str | None:
-    if id(x) in map(id, (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)):
+    if unsaved.is_standard_stream(x):
         return None  # a call that prints takes turns too
     kind = type(x)
     is_file = issubclass(kind, io.IOBase) and not x.closed and x.writable()

@@ -38,14 +38,8 @@ from seqsync.torch._split.sending.snapshot import Edits, StateSnapshot, Swap, Vi
 from seqsync.torch._split.sending.values import is_flat, stable_copy
 from seqsync.torch._split.state import other_threads, weight_access
 from seqsync.torch._split.state.large.lending import LargeCache, LargeState
-from seqsync.torch._split.state.reach import (
-    LASTING,
-    Place,
-    Reach,
-    mutables_in,
-    shown,
-    used_by_thread,
-)
+from seqsync.torch._split.state.paths import mutables_in, shown
+from seqsync.torch._split.state.reach import LASTING, Place, Reach, used_by_thread
 from seqsync.torch._split.state.script_code import is_function_of_script
 from seqsync.torch._split.waiting.obstacles import CannotUndoError
 from seqsync.torch._transport.group import Group
@@ -63,7 +57,7 @@ class Lent(NamedTuple):
     values: dict[str, dict[Any, Any]]  # by the path of their table, and their key
     keys: dict[str, list[Any]]  # all that those tables have
     names: set[str]  # that its code uses
-    generators: View
+    opaque: View  # generators, and the tensors and arrays that are in no table
     with_graph: list[tuple[str, Any]]  # those that need a gradient or are lazy, by table and key
     owner: int
 
@@ -170,6 +164,7 @@ class SavedState:
             for path, x in self._snapshot.opaque.items()
             if isinstance(x, contents.GENERATORS)
         }
+        loose = {path: self._snapshot.saved[path] for path in reach.loose if path in self.objects}
         scalars = {
             path: values and own_device.hidden_in(values, device)
             for path, values in reach.scalars.items()
@@ -181,6 +176,7 @@ class SavedState:
         digests.update(self._descriptions(data, without={*flat, *with_graph}))
         digests.update(self.large.digests(group.rank))
         digests.update({path: _digest(state) for path, state in generators.items()})
+        digests.update(snapshot.descriptions_of(loose))
         places = snapshot.differing(group, digests).union(with_graph)
         self.large.exchange(group, places)
         self._differing = places
@@ -192,11 +188,9 @@ class SavedState:
                 own = {place[1]: data[place]} if place in reach.data else {}
                 values[place[0]] = values.get(place[0], {}) | own
         keys = {path: list(filter(_is_name, self._snapshot.saved[path])) for path in values}
-        generators = {path: state for path, state in generators.items() if path in places}
+        opaque = {path: x for path, x in (generators | loose).items() if path in places}
         self._let_go_of(with_graph)
-        return Lent(
-            values, keys, reach.names if values else set(), generators, with_graph, group.rank
-        )
+        return Lent(values, keys, reach.names if values else set(), opaque, with_graph, group.rank)
 
     def obstacle(self, group: Group | None) -> str | None:
         """Says why turns would change what the script or its threads see. It follows `to_lend`.
@@ -256,7 +250,8 @@ class SavedState:
         left_alone = self._reach.left_alone
         view: View = {}
         if not is_own:
-            view = {path: x for path, x in lent.generators.items() if path in self._snapshot.saved}
+            saved = self._snapshot.saved
+            view = {k: x for k, x in lent.opaque.items() if k in saved and _fits(x, saved[k])}
         new_objects: View = {}
         of_own_hooks = self._reach.names - lent.names  # which only this rank has, and still runs
         for path, values in lent.values.items():
@@ -504,6 +499,14 @@ def _cannot_undo(path: str, is_weight: bool) -> UnsupportedError:
         "elements and was constant so far, so that change cannot be undone on the ranks that have "
         "another batch; assign a new tensor instead"
     )
+
+
+def _fits(new: Any, old: Any) -> bool:
+    """Returns whether the contents `new` can be written in the place of `old`."""
+    if type(new) is not type(old):
+        return False
+    is_array = isinstance(new, Tensor | np.ndarray)
+    return not is_array or (new.shape, new.dtype) == (old.shape, old.dtype)
 
 
 def _stamp(x: Tensor) -> tuple[int, int]:

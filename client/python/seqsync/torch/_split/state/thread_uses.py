@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import nn
 
-from seqsync.torch._core.containers import SCALARS, has_dict
+from seqsync.torch._core.containers import SCALARS, has_dict, slots_of
 from seqsync.torch._internals import compat
 from seqsync.torch._split.sending import contents
 from seqsync.torch._split.state import other_threads
@@ -117,7 +117,8 @@ def id_of_table(table: Any) -> int:
     """Returns a number that is equal for all ways to refer to the attributes of one object."""
     if not isinstance(table, contents.Names):
         return id(table)
-    return id(table.owner if isinstance(table.owner, type) else table.table())
+    has_no_dict = isinstance(table.owner, type) or isinstance(table, contents.Slots)
+    return id(table.owner if has_no_dict else table.table())
 
 
 def _tables_of(x: Any) -> list[Any]:
@@ -125,7 +126,8 @@ def _tables_of(x: Any) -> list[Any]:
         return [vars(x), compat.buffers_of(x), compat.modules_of(x)]
     if issubclass(type(x), type):
         return [contents.Names(x, None)]
-    return [vars(x)] if has_dict(x) and type(vars(x)) is dict else []
+    slots = [contents.Slots(x)] if slots_of(type(x)) else []
+    return [*slots, vars(x)] if has_dict(x) and type(vars(x)) is dict else slots
 
 
 def _items_of(x: Any) -> list[Any]:

@@ -13,6 +13,7 @@ Read the first eight files first:
     recovery.py         lets a call go on, begin again or end after a pass has failed
     derivatives.py      selects the side effects of `torch.autograd.grad`
     whole_turn.py       runs the passes of the short batches beside the turns
+    autocast_cache.py   notices an autocast block that outlasts an update of the weights
     other_draws.py      keeps this rank's random streams for its other threads
     writes.py           keeps the model's prints, logs and files from being written in each turn
     threads.py          runs the later turns on a thread of their own

@@ -28,7 +28,7 @@ from seqsync.torch._split.outputs.backward_writes import ScriptTensors
 from seqsync.torch._split.outputs.inner_outputs import InnerOutputs
 from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.state import present
-from seqsync.torch._split.turns import other_draws, recovery
+from seqsync.torch._split.turns import recovery
 from seqsync.torch._split.turns.backward import BackwardPass
 from seqsync.torch._split.turns.messages import Derivative
 from seqsync.torch._split.turns.order import Do
@@ -93,7 +93,7 @@ class CallInTurns:
         with self._lock:
             self._check_not_failed()
             state.move_to(Phase.RELAY if state.phase is Phase.HOLDING else Phase.REPLAY)
-            with state.joined(), other_draws.diverted(), self._computing():
+            with state.joined(), self._request.diverting_draws(), self._computing():
                 yield
             state.move_to(Phase.RELEASED)
 
@@ -111,7 +111,7 @@ class CallInTurns:
         self.model.largest_turn.prepare_for(share, self._request.stream_device)
         if self._request.has_gradients:
             self.model.weights.kept_gradients = None
-        with other_draws.diverted():
+        with self._request.diverting_draws():
             value, is_differentiable = self._run()
         if not self._request.has_gradients:
             if self._request.module is self.model.module and len(self.passes.turns) > 1:
@@ -453,7 +453,7 @@ class CallInTurns:
             further = Passes(state, self.model, request, plan, number, passes.sums_on_owner)
             further.script_tensors = passes.script_tensors
             call = CallInTurns(further)
-            with other_draws.diverted(), call._computing():
+            with self._request.diverting_draws(), call._computing():
                 further.on_worker(further.run_until, Do.RETURN)
             found, _ = call._give_to_script()
             state.move_to(Phase.RELEASED)

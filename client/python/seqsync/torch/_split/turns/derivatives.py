@@ -17,7 +17,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._split.sending import contents
 from seqsync.torch._split.sending.snapshot import Edits
-from seqsync.torch._split.state.reach import shown
+from seqsync.torch._split.state.paths import shown
 from seqsync.torch._split.state.saved import SavedState
 from seqsync.torch._split.state.turn_state import TurnState
 from seqsync.torch._transport.memory import finish_checksums, start_checksum

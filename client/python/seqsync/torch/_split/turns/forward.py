@@ -37,7 +37,7 @@ from seqsync.torch._split.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._split.state.borrowed import LateWrite
 from seqsync.torch._split.state.present import Changes, objects_in
 from seqsync.torch._split.state.turn_state import ArrayCopies, TurnState
-from seqsync.torch._split.turns import derivatives, gaps, writes
+from seqsync.torch._split.turns import autocast_cache, derivatives, gaps, writes
 from seqsync.torch._split.turns.messages import Derivative, OwnerState
 from seqsync.torch._split.turns.request import Learning, containers_in, objects_of
 from seqsync.torch._split.turns.turn import Graph, Turn
@@ -168,12 +168,7 @@ class ForwardPass:
         trains_on_gpu = request.has_gradients and device.type == "cuda"
         if learning and trains_on_gpu and (is_measured or adapter.record.is_measured_step):
             turn.peak = peak.PeakCheck(adapter.record, device, learning.limits, shape.sizes)
-        weights = WeightChecks(
-            unused=request.weights.unused,
-            are_done=request.weights.are_compared,
-            steps=turn.group.size,
-            are_forced=request.hints.may_have_own_weights,
-        )
+        weights = WeightChecks(are_equal=True, are_done=request.weights.are_compared)
         received = {
             id(x): Received(i, compat.write_count(x), on_host.get(i))
             for i, x in enumerate(arguments.tensors)
@@ -187,7 +182,7 @@ class ForwardPass:
         call = adapter.latest
         if call is None or call is earlier():  # The model has made no split call.
             return value
-        request.weights.are_compared = not request.frozen.differ
+        request.weights.are_compared = True
         if learning and isinstance(call, RecordedCall):
             self._learn(learning, shape, call, allocated if is_measured else None)
         return value
@@ -316,6 +311,7 @@ class ForwardPass:
         request = self._request
         tensors, routes = results.differentiable()
         outputs = Outputs(tensors, [i for i, route in enumerate(routes) if route])
+        autocast_cache.note_casts(request.module, outputs.handles)
         taps, results.taps = results.taps, {}
         turn.graph = Graph(leaves, outputs, routes, state, random_states, taps, watched)
 

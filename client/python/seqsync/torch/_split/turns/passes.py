@@ -17,7 +17,7 @@ from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.outputs.backward_writes import ScriptTensors
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.prediction.planner import TurnPlan
-from seqsync.torch._split.turns import heap, order, threads
+from seqsync.torch._split.turns import autocast_cache, heap, order, threads
 from seqsync.torch._split.turns.backward import BackwardPass
 from seqsync.torch._split.turns.forward import ForwardPass, ForwardResult
 from seqsync.torch._split.turns.order import Do, Task
@@ -250,14 +250,16 @@ class Passes:
 
     @contextlib.contextmanager
     def interrupting(self) -> Iterator[None]:
-        """Afterwards, gives the script its own random streams and frozen weights again."""
+        """Afterwards, gives the script its own random streams and weights again."""
         request = self.request
         self.own_streams = streams.get_states(request.stream_device)
+        request.own_weights.check_unchanged(request.state.weights.changed, self.line)
         try:
-            yield
+            with autocast_cache.during_turns():
+                yield
         finally:
-            request.frozen.give_back()
             streams.set_states(request.stream_device, self.own_streams)
+            request.own_weights.give_back()
 
     def on_worker(self, function: Callable[..., T], *args: object, **kwargs: object) -> T:
         def task() -> T:

@@ -25,6 +25,7 @@ from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._sharded import earlier_tensors
 from seqsync.torch._sharded.interop import new_memory
 from seqsync.torch._sharded.operand_check import ReturnedOutputs
 from seqsync.torch._sharded.operand_log import OperandLog
@@ -40,12 +41,12 @@ from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.sending import contents, own_device, snapshot
 from seqsync.torch._split.sending.packing import Packed, StandIn, broadcast, is_dense, pack
 from seqsync.torch._split.state import present
-from seqsync.torch._split.state.frozen import FrozenWeights
 from seqsync.torch._split.state.large.lending import LargeCache
-from seqsync.torch._split.state.reach import Reach, is_parent, mutables_in
+from seqsync.torch._split.state.own_weights import OwnWeights
+from seqsync.torch._split.state.paths import is_parent, mutables_in
+from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.state.saved import SavedState
-from seqsync.torch._split.state.weight_access import OwnWrites
-from seqsync.torch._split.turns import gaps
+from seqsync.torch._split.turns import gaps, other_draws
 from seqsync.torch._split.turns.messages import (
     Derivative,
     ForwardMessage,
@@ -124,7 +125,7 @@ class CallDetails(NamedTuple):
     needs_padding: bool  # unless the script is known to read only the loss
     runs_whole: bool  # on this rank, beside the turns of others
     only_measures: bool  # The call begins again after a forward pass.
-    own_writes: OwnWrites | None  # This is None without gradients, or with sharded weights.
+    is_first: bool  # No call of the model has had turns yet.
     learning: Learning | None
     may_allocate: bool  # It is False if earlier turns have not called `torch.empty`.
     changing: set[str] | None  # see `SavedState`
@@ -140,7 +141,6 @@ class SearchHints(NamedTuple):
     may_have_obstacle: bool  # see `SavedState.obstacle`
     may_read_alone: bool
     may_observe_logits: bool
-    may_have_own_weights: bool
     may_allocate: bool
     has_other_hooks: bool  # than some rank
 
@@ -244,11 +244,11 @@ class Request:
         self.present = present.Present(
             self.state, self.stream_device, not self.hints.has_other_hooks
         )
-        # Ranks may validate different weights, as before DDP has given them those of rank 0.
-        lends_all = not self.has_gradients
-        self.frozen = FrozenWeights(runtime, reach.wait_for_threads)
-        if not options.refreshed:
-            self.frozen.compare(self.weights.unused, lends_all, reads_all=self.is_unknown)
+        self.own_weights = OwnWeights(runtime, self.stream_device, reach.wait_for_threads)
+        self._log_names = self._compare_weights(reach)
+        self._listed_tensors = earlier_tensors.of_process() if options.is_first else None
+        self.files = reach.files
+        self._needed_generators = other_draws.needed_by(reach)
         lent = self.state.to_lend(runtime.group, self.stream_device)
         self._streams = streams.get_states(self.stream_device)
         on_host = _for_planning(inputs, arguments.tensors, reach.modules)
@@ -271,17 +271,17 @@ class Request:
         reach = self.options.refreshed or Reach(self.module, others)
         # A use that these searches of names miss raises an error.
         uses = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
-        own_writes = self.options.own_writes
-        trainable = [p for p in reach.weights.values() if p.requires_grad]
-        has_written = own_writes is not None and own_writes.take(trainable)
         # Any refusal must follow this exchange: only then can all ranks begin the call again.
         digest = zlib.crc32(repr(reach.shapes).encode())
         hooks = zlib.crc32(repr(reach.hook_counts).encode())
         may_allocate = self.options.may_allocate or reach.may_call(new_memory.NAMES)
-        own_flags = reach.may_have_obstacle, *uses, has_written, may_allocate
-        by_rank = group.numbers(digest, hooks, *own_flags)
-        shapes, all_hooks, *flags = zip(*by_rank, strict=True)
+        own_flags = reach.may_have_obstacle, *uses, may_allocate
+        by_rank = group.numbers(digest, hooks, zlib.crc32(repr(reach.links).encode()), *own_flags)
+        shapes, all_hooks, links, *flags = zip(*by_rank, strict=True)
         hints = SearchHints._make([*map(any, flags), len(set(all_hooks)) > 1])
+        if len(set(links)) > 1 and (obstacle := reach.links.difference(group, reach.uses)):
+            reach.obstacle = obstacle
+            hints = hints._replace(may_have_obstacle=True)
         if len(set(shapes)) == 1:
             return reach, hints
         # A pass may run the methods of objects that only another rank has.
@@ -301,6 +301,17 @@ class Request:
         reach.obstacle = first.obstacle
         return reach, hints
 
+    def _compare_weights(self, reach: Reach) -> dict[int, str]:
+        """Returns the names of the weights that the log need not hash, by id. Collective."""
+        if self.options.refreshed:
+            return {id(p): path for path, p in reach.weights.items()}
+        outside = reach.weights_beside(self.runtime.settings.module)
+        self.own_weights.compare(self.weights.unused, outside)
+        if self.own_weights.obstacle:
+            reach.obstacle = self.own_weights.obstacle
+            self.hints = self.hints._replace(may_have_obstacle=True)
+        return self.own_weights.log_names
+
     def _may_repeat_whole(self, offer: OfferTerms) -> bool:
         """Returns whether a checkpoint, or one rank's backward pass, may repeat the call."""
         if offer.is_checkpointed:
@@ -309,11 +320,15 @@ class Request:
             return not offer.is_common
         return self.is_unknown and self.module.training
 
-    def new_log(self, forward: OperandLog | None = None) -> OperandLog:
-        """Returns the log for a pass. With helpers, it reads each weight that was not refreshed."""
-        reach = self.options.refreshed
-        names = {id(p): name for name, p in reach.weights.items()} if reach else None
-        return OperandLog(forward, names)
+    def new_log(self) -> OperandLog:
+        """Returns the log for a forward pass."""
+        saved = [x for x in self.state.opaque().values() if type(x) is Tensor]
+        earlier = earlier_tensors.EarlierTensors(self._listed_tensors, saved)
+        return OperandLog(self._log_names, earlier)
+
+    def diverting_draws(self) -> contextlib.AbstractContextManager[None]:
+        """Surrounds the turns, and keeps this rank's random streams for its other threads."""
+        return other_draws.diverted(self.stream_device, self._needed_generators)
 
     @property
     def is_derivative(self) -> bool:

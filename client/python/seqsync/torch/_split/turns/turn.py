@@ -95,7 +95,7 @@ class Turn:
         self.graph: Graph | None = None
         self.graph_version = model.failures.graph_version
         self.further_paths: set[str] = set()  # of the `TurnState`, which the graph may read
-        self.log = OperandLog()
+        self.log = OperandLog({})
         self.peak: PeakCheck | None = None
         self.unchecked_operands: Operands | None = None
         # The first forward pass leaves these.
@@ -202,13 +202,15 @@ class Turn:
                 stack.enter_context(weight_hooks.muted(model.weights.hooked))
             is_repeated = request.has_run or request.options.only_measures
             if not self.is_own or (is_forward and is_repeated):
-                stack.enter_context(writes.muted())
+                stack.enter_context(writes.muted(request.files))
+            elif is_forward:
+                stack.enter_context(self.state.held_writes.holding(request.files))
             if not self.is_own or is_discarded:
                 stack.enter_context(request.present.keeping_unsent_objects())
             if model.run.is_single and self.state.rewind:
                 stack.enter_context(writes.stopping_at_effects())
             elif is_forward and self.state.rewind:
-                stack.enter_context(writes.stopping_at_files(not request.is_unknown))
+                stack.enter_context(writes.stopping_at_files())
             request.has_run |= self.is_own
 
             # All ranks get the weights and wrappers of the call, although some have left it.
@@ -222,7 +224,7 @@ class Turn:
         """Returns what the lower layers may do in a pass. forward.py adds what it finds later."""
         request = self.request
         return CallOptions(
-            weights=WeightChecks(unused=request.weights.unused),
+            weights=WeightChecks(are_equal=True),
             is_of_variable=True,
             called=request.module,
             checks_itself=False,
@@ -236,7 +238,7 @@ class Turn:
         )
 
     def _put_weights_in_place(self) -> None:
-        self.request.frozen.borrow(self.owner)
+        self.request.own_weights.borrow(self.owner)
 
     def as_at_first(self) -> contextlib.AbstractContextManager[object]:
         """Gives a repeated forward pass the history of steps and the kernels of the first.

@@ -26,7 +26,7 @@ from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.prediction.planner import TurnPlan
 from seqsync.torch._split.sending.packing import broadcast, pack
 from seqsync.torch._split.state.borrowed import BorrowedTensors, LateTransfers
-from seqsync.torch._split.turns import other_draws, threads
+from seqsync.torch._split.turns import threads
 from seqsync.torch._split.turns.forward import ForwardPass
 from seqsync.torch._split.turns.messages import BackwardMessage, ForwardMessage
 from seqsync.torch._split.turns.request import Request
@@ -79,7 +79,7 @@ class WholeTurn(Turn):
         self.is_idle = not (self.is_own or self.all_take_part)
 
     def _put_weights_in_place(self) -> None:
-        self.request.frozen.give_back()
+        self.request.own_weights.give_back()
 
     def as_at_first(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
@@ -132,7 +132,7 @@ def _compute_cache(
 ) -> object:
     model.warn_of_whole("the script uses a KV cache, so its call is repeated; pass use_cache=True")
     caches: dict[int, object] = {}
-    with phases.new_call(model, Phase.AGREEING) as state, other_draws.diverted():
+    with phases.new_call(model, Phase.AGREEING) as state, request.diverting_draws():
         state.move_to(Phase.REPLAY)
         plan = plan_for_one_rank(request)
         turn = WholeTurn(state, model, request, plan, False, caches.setdefault)

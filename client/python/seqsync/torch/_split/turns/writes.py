@@ -4,9 +4,10 @@
         print(x.std())      # runs on all ranks for each batch, and again in a replay
 
 Only the owner's first pass prints. The other passes still format their text, since reading a
-sharded tensor needs all ranks. A write to a file cannot be left out in this way, because the model
-may read it back. So it is an obstacle, and the call then runs as the script's code. For a training
-call, only appending is one, since that call needs its turns. Later calls try turns again.
+sharded tensor needs all ranks. sending/files.py does the same for the files that are open.
+
+A file that the pass opens cannot be left out in this way, because the model may read it back. So it
+is an obstacle, and the call then runs as the script's code. Later calls try turns again.
 
 A compiler or a kernel library may write to its cache in any pass. That is no obstacle.
 """
@@ -35,7 +36,7 @@ from seqsync.torch._sharded.call import running, source_line
 from seqsync.torch._split import phases
 from seqsync.torch._split.decision.reasons import Reason, Why
 from seqsync.torch._split.phases import Phase
-from seqsync.torch._split.sending import contents
+from seqsync.torch._split.sending import contents, files
 from seqsync.torch._split.sending.values import is_scalar
 from seqsync.torch._split.state import outlets
 from seqsync.torch._split.state.reach import Reach
@@ -59,9 +60,10 @@ class _Muted:
 
 
 def _handle(original: Any, logger: logging.Logger, record: logging.LogRecord) -> None:
-    """Drops a record of the running pass. Warnings stay, since libraries log each only once."""
+    """Drops a record of the running pass. A library's warning stays, as it may come only once."""
     is_own = _packages.package_of(logger.name) in ("seqsync", "torch")
-    if is_own or record.levelno >= logging.WARNING or not running.turn:
+    is_warning = record.levelno >= logging.WARNING and _packages.is_installed(record.pathname)
+    if is_own or is_warning or not running.turn:
         original(logger, record)
     else:
         with contextlib.suppress(TypeError, ValueError):  # the owner reports a wrong format
@@ -69,9 +71,9 @@ def _handle(original: Any, logger: logging.Logger, record: logging.LogRecord) ->
 
 
 @contextlib.contextmanager
-def muted() -> Iterator[None]:
+def muted(writers: Iterable[files.Writer]) -> Iterator[None]:
     """Surrounds a pass whose text another pass prints."""
-    with _patches.log_records.wrapped(_handle):
+    with _patches.log_records.wrapped(_handle), files.diverted(writers):
         original = sys.stdout
         stream = _Muted(original)
         if original is not None:
@@ -85,17 +87,17 @@ def muted() -> Iterator[None]:
 
 
 def stopping_at_files(
-    only_appends: bool, passes: Sequence[Phase] = (Phase.FORWARD,)
+    passes: Sequence[Phase] = (Phase.FORWARD,),
 ) -> contextlib.AbstractContextManager[None]:
     """Returns a block in which a pass stops before it opens a file for writing."""
     private_names.SAVES.check()
 
     def open_file(original: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if not isinstance(file, int) and file != os.devnull and set(mode) & set("wax+"):
-            _stop(only_appends, passes, mode, None if "a" in mode else file)
+            _stop(passes, None if "a" in mode else file)
         return original(file, mode, *args, **kwargs)
 
-    save = calling_first(lambda: _stop(only_appends, passes, "w"))
+    save = calling_first(lambda: _stop(passes))
     return _patches.file_writes.wrapped(open_file, open_file, save, save)
 
 
@@ -115,7 +117,7 @@ def stopping_at_effects() -> Iterator[None]:
                 stop(text, phases.PASSES)
         return original(*args, **kwargs)
 
-    with stopping_at_files(False, phases.PASSES), _patches.outside_effects.wrapped(stop_first):
+    with stopping_at_files(phases.PASSES), _patches.outside_effects.wrapped(stop_first):
         yield
 
 
@@ -227,9 +229,7 @@ def _is_for_seqsync() -> bool:
     return False
 
 
-def _stop(only_appends: bool, passes: Sequence[Phase], mode: str, file: Any = None) -> None:
-    if only_appends and "a" not in mode:
-        return
+def _stop(passes: Sequence[Phase], file: Any = None) -> None:
     if phases.of_thread(*passes) and not (_is_for_seqsync() or _is_for_a_cache(file)):
         line = with_script_line(source_line())
         stop(f"{line} writes a file, and would do so in each turn", passes)

@@ -21,7 +21,7 @@ from seqsync.errors import UnsupportedError
 from seqsync.torch._core.containers import SCALARS
 from seqsync.torch._split.sending import contents
 from seqsync.torch._split.sending.packing import Packed, is_dense, pack
-from seqsync.torch._split.state.reach import mutables_in, shown
+from seqsync.torch._split.state.paths import mutables_in, shown
 
 _CHUNK_ITEMS = 256, 16, 1  # the shorter ones hold the tail, so that an append changes few items
 

@@ -19,7 +19,8 @@ from seqsync.torch._split.sending import contents
 from seqsync.torch._split.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._split.state.large import sizes
 from seqsync.torch._split.state.large.chunks import Chunk, chunks_of
-from seqsync.torch._split.state.reach import SENT_BYTES, Place, Reach, shown
+from seqsync.torch._split.state.paths import shown
+from seqsync.torch._split.state.reach import SENT_BYTES, Place, Reach
 from seqsync.torch._transport.group import Group
 
 _LARGE = "a large container"  # with its path, it is a place at which the ranks may differ
