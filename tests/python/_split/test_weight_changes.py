@@ -2,6 +2,7 @@
 
 import functools
 import os
+from unittest import mock
 
 import pytest
 import torch
@@ -10,8 +11,7 @@ from support.split.short import LanguageModel, threshold
 from support.split.variable import set_variable
 from support.versions import has
 
-import seqsync
-from seqsync.torch._core.consistency.drift import Drift
+from seqsync.torch._core.consistency import differences
 
 pytestmark = pytest.mark.slow
 thorough = pytest.mark.thorough
@@ -145,8 +145,7 @@ def step_without_average(_model, optimizer):
     optimizer.step()
 
 
-def error_of_a_sharpness_aware_step(move, ordinary_steps):
-    job = Job("DDP")
+def sharpness_aware_step(job, move, ordinary_steps):
     model = job.wrap()
     job.train(model, lambda x, _: error(model(x), x), steps=ordinary_steps)
     x = job.batch()
@@ -154,44 +153,29 @@ def error_of_a_sharpness_aware_step(move, ordinary_steps):
         error(model(x), x).backward()
     move(model, job.optimizers[model])
     model.zero_grad()
-    with pytest.raises(seqsync.Error, match="differs between rank 0 and rank 1") as raised:
-        error(model(x), x).backward()
-    assert "seqsync does not average gradients" in str(raised.value)
-    return raised.value.code
+    job.backward(error(model(x), x), model)
+    job.step(model)
 
 
-@pytest.mark.parametrize(
-    "move", [move_in_place, move_through_data, assign_data, step_without_average]
-)
 @pytest.mark.parametrize("ordinary_steps", [1, *(pytest.param(x, marks=thorough) for x in (0, 2))])
-def test_own_weights_are_refused_in_any_call(launch, move, ordinary_steps):
-    def main():
-        set_variable(2)
-        return error_of_a_sharpness_aware_step(move, ordinary_steps)
-
-    assert launch(main) == ["PARAMETER_MISMATCH"] * 2
+def test_own_weights_are_sent_in_any_call(launch, ordinary_steps):
+    moves = move_in_place, move_through_data, assign_data, step_without_average
+    step = functools.partial(sharpness_aware_step, ordinary_steps=ordinary_steps)
+    launch(compare, 2, [("DDP", functools.partial(step, move=move)) for move in moves])
 
 
-def comparisons_in_six_steps():
+def hashes_in_six_steps():
     set_variable(2)
     job = Job("DDP")
     model = job.wrap()
     job.optimizers[model] = torch.optim.AdamW(model.parameters())
-    average = [p.detach().clone() for p in model.parameters()]
-    check, checks = Drift.check, []
-    Drift.check = lambda *arguments: checks.append(check(*arguments))
-
-    def loss_of(x, _step):
-        for mean, p in zip(average, model.parameters(), strict=True):
-            mean.lerp_(p.data, 0.1)
-        return error(model(x), x)
-
-    job.train(model, loss_of, steps=6)
-    return len(checks)
+    with mock.patch.object(differences, "digest", wraps=differences.digest) as digest:
+        job.train(model, lambda x, _: error(model(x), x), steps=6)
+    return sum(bool(call.args[0]) for call in digest.call_args_list)
 
 
-def test_an_optimizer_and_an_average_add_no_comparison(launch):
-    assert launch(comparisons_in_six_steps) == [4, 4]  # one in three turns
+def test_the_weights_are_read_once_for_all_turns_of_a_call(launch):
+    assert launch(hashes_in_six_steps) == [6, 6]
 
 
 @expecting(whole=True, warning="it bypasses DDP")

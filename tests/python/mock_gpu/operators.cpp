@@ -181,7 +181,9 @@ bool is_large(const Tensor &x)
         return false;
     if (x.scalar_type() == at::kLong && x.dim() == 1)
         return (double)x.numel() > mock::setting("LONGEST_INDEX", 8 << 20);
-    return x.is_floating_point() || x.nbytes() > 64 << 20;
+    // A hash reads the weights as rows of int8.
+    const bool is_bytes = x.scalar_type() == at::kChar && x.dim() == 2;
+    return x.is_floating_point() || is_bytes || x.nbytes() > 64 << 20;
 }
 
 // Returns a copy that keeps 10 bits of each mantissa.

@@ -10,7 +10,7 @@ from torch.nn import functional as F
 
 import seqsync
 from seqsync.torch import parallelize, rank
-from seqsync.torch._core.consistency import differences
+from seqsync.torch._transport import hashes
 from support.parity import assert_close
 from support.wrapped_tensors import Opaque, Quantized
 
@@ -71,9 +71,9 @@ def block_swapping():
         buffer = on_gpu.weight.data
         on_gpu.weight.data = buffer.cpu()
         on_host.weight.data = buffer.copy_(on_host.weight.data)
-        with mock.patch.object(differences, "_word_sum", wraps=differences._word_sum) as read:
+        with mock.patch.object(hashes, "on_gpu", wraps=hashes.on_gpu) as read:
             assert_close(train(model).cpu(), train(reference).cpu())
-        assert read.called and all(call.args[0].is_cuda for call in read.call_args_list)
+        assert read.called and all(x.is_cuda for call in read.call_args_list for x in call.args[0])
     if rank() == 1:
         model.spare.weight.data = Model(2).base.weight.data
     with mismatch("spare.weight differs"):

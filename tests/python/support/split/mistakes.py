@@ -94,10 +94,10 @@ def target_of_each_rank(job):
 
 def counter_in_a_custom_function(job):
     """No log shows its operators, so only the outputs differ."""
-    counter = itertools.count(1)
+    HIDDEN["counter"] = itertools.count(1)
 
     class Scale(torch.autograd.Function):
-        forward = staticmethod(lambda ctx, x: x * next(counter))
+        forward = staticmethod(lambda ctx, x: x * next(hidden()["counter"]))
         backward = staticmethod(lambda ctx, grad: grad)
 
     model = job.wrap()
@@ -108,10 +108,10 @@ def counter_in_a_custom_function(job):
 def counter_in_c(job):
     class Counting(Net):
         def forward(self, x):
-            return super().forward(x) * next(self.counter)  # counts
+            return super().forward(x) * next(hidden()["counter"])  # counts
 
     model = job.wrap(Counting)
-    job.nets[0].counter = itertools.count(1)
+    HIDDEN["counter"] = itertools.count(1)
     yield model, error(model(job.batch()), 1)
 
 
