@@ -30,7 +30,7 @@ static int socket_options(const struct bulk *bulk, void *socket)
         int name, value;
     } options[] = {
         {ZMQ_SNDHWM, HWM},
-        {ZMQ_RCVHWM, HWM * SEQSYNC_NODES_MAX},
+        {ZMQ_RCVHWM, HWM}, /* for each connection */
         {ZMQ_LINGER, 0},
         {ZMQ_IMMEDIATE, 1},
         {ZMQ_IPV6, 1},
