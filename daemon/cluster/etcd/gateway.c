@@ -50,11 +50,12 @@ bool gateway_admits_anyone(const struct gateway *gateway)
 #include <curl/curl.h>
 
 #define ANSWER_BYTES_MAX (2 * CONFIG_FILE_BYTES_MAX)
+#define HTTP_NOT_FOUND 404
 
 /* Loaded only with [cluster] etcd: libcurl and its TLS libraries would otherwise be in the wheel.
  */
 #define CURL_LIBRARY "libcurl.so.4"
-#define CURL_FUNCTIONS(X) X(init) X(cleanup) X(setopt) X(perform) X(strerror)
+#define CURL_FUNCTIONS(X) X(init) X(cleanup) X(setopt) X(perform) X(getinfo) X(strerror)
 #define CURL_DECLARE(name) __typeof__(curl_easy_##name) *(name);
 #define CURL_LOAD(name)                                                                            \
     found &= (*(void **)&easy.name = dlsym(library, "curl_easy_" #name)) != NULL;
@@ -159,7 +160,14 @@ static json_t *post(CURL *curl, const char *url, const char *body, long timeout_
     json_t *result = json_object_get(answer, "result");
     result = result != NULL ? result : answer;
     result = json_is_object(json_object_get(result, "header")) ? json_incref(result) : NULL;
-    if (result == NULL && whole) {
+    long status = 0;
+    (void)easy.getinfo(curl, CURLINFO_RESPONSE_CODE, &status);
+    /* The gateway's own 404, as for an unknown lease, is JSON. */
+    if (whole && answer == NULL && status == HTTP_NOT_FOUND) {
+        (void)snprintf(why, CURL_ERROR_SIZE,
+                       "it has no JSON gateway (HTTP 404); try: set enable-grpc-gateway: true in "
+                       "etcd's YAML file, and restart etcd");
+    } else if (result == NULL && whole) {
         const char *message = json_string_value(json_object_get(answer, "message"));
         message = message != NULL ? message : text;
         (void)snprintf(why, CURL_ERROR_SIZE, "it answers: %.*s", (int)strcspn(message, "\r\n"),

@@ -504,6 +504,42 @@ static void mutual_tls_is_required(void **state)
     }
 }
 
+static struct proc *start_etcd_from_yaml(const char *name, const char *client_url, const char *more)
+{
+    char path[TMP_PATH_MAX];
+
+    (void)tmp_write(&files, path, "etcd.yml",
+                    text("{data-dir: %s, listen-client-urls: '%s', advertise-client-urls: '%s', "
+                         "listen-peer-urls: 'http://127.0.0.1:%d', heartbeat-interval: 10, "
+                         "election-timeout: 100, %s}\n",
+                         name, client_url, client_url, open_port(NULL), more));
+    struct proc *proc = proc_start(&(struct proc_options){
+        .argv = WORDS(etcd_program, "--config-file", path), .folder = files.path});
+    assert_true(proc_wait_line(proc, "client requests on", NULL, SOON_MS));
+    return proc;
+}
+
+static void a_gateway_that_is_off_is_named_with_its_setting(void **state)
+{
+    const char *yaml_url = strdupa(text("http://127.0.0.1:%d", open_port(NULL)));
+    struct proc *yaml = start_etcd_from_yaml("no-gateway", yaml_url, "");
+
+    (void)state;
+    cluster_start(&cluster, &(struct cluster_options){.nodes = 2});
+    proc_signal(cluster.daemons[0], SIGTERM);
+    assert_true(proc_wait_exit(cluster.daemons[0], SOON_MS, &(int){0}));
+    struct proc *daemon =
+        start_seqsyncd(WORDS("-c", "node-a.conf", "-s", text("cluster.etcd=%s", yaml_url)));
+    assert_true(proc_wait_line(daemon, "set enable-grpc-gateway: true", NULL, SOON_MS));
+    proc_free(yaml);
+    yaml = start_etcd_from_yaml("gateway", yaml_url, "enable-grpc-gateway: true");
+    expect_shown(0, WORDS("cluster", "members"), "node-b");
+    proc_signal(daemon, SIGTERM);
+    assert_true(proc_wait_exit(daemon, SOON_MS, &(int){0}));
+    proc_free(daemon);
+    proc_free(yaml);
+}
+
 static void without_etcd_the_list_is_static(void **state)
 {
     (void)state;
@@ -523,6 +559,7 @@ int main(int argc, char **argv)
         cmocka_unit_test_teardown(bad_changes_and_records_are_refused, stop),
         cmocka_unit_test_teardown(a_former_coordinator_cannot_write_a_record, stop),
         cmocka_unit_test_teardown(mutual_tls_is_required, stop),
+        cmocka_unit_test_teardown(a_gateway_that_is_off_is_named_with_its_setting, stop),
         cmocka_unit_test_teardown(without_etcd_the_list_is_static, stop),
     };
 
