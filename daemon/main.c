@@ -7,6 +7,7 @@
 #include "daemon/host/tcp.h"
 #include "daemon/net/zmq/curve.h"
 #include "daemon/net/zmq/endpoint.h"
+#include "daemon/net/zmq/frame_limit.h"
 #include "daemon/runtime/loop.h"
 #include "daemon/runtime/watchdog.h"
 #include "daemon/setup.h"
@@ -557,6 +558,11 @@ static void keep_keys_out_of_core_dumps(void)
     (void)setrlimit(RLIMIT_CORE, &(struct rlimit){0, 0});
 }
 
+static void log_warning(const char *text)
+{
+    log_msg(LOG_LEVEL_WARNING, "%s", text);
+}
+
 static void daemon_open(struct daemon *daemon)
 {
     char why[WHY_MAX];
@@ -566,6 +572,7 @@ static void daemon_open(struct daemon *daemon)
     if (r < 0) {
         start_fail("no event loop", uv_strerror(r), EX_OSERR);
     }
+    frame_limit_on_drop(log_warning);
     daemon->zmq = zmq_ctx_new();
     if (daemon->zmq == NULL) {
         start_fail("no ZeroMQ context", zmq_strerror(zmq_errno()), EX_OSERR);

@@ -3,7 +3,7 @@ file(GLOB_RECURSE sources CONFIGURE_DEPENDS *.c)
 list(REMOVE_ITEM sources ${CMAKE_CURRENT_SOURCE_DIR}/main.c)
 list(APPEND sources ${CMAKE_SOURCE_DIR}/client/lib/environment.c) # launchers, as the library sees them
 seqsync_static(seqsync_ctl SOURCES ${sources}
-    LINK seqsync_proto seqsync_text_file seqsync_plan PkgConfig::ZMQ PkgConfig::JANSSON
+    LINK seqsync_proto seqsync_text_file seqsync_plan seqsync_frame_limit PkgConfig::ZMQ PkgConfig::JANSSON
          PkgConfig::PNG Threads::Threads m)
 seqsync_program(seqctl SOURCES main.c LINK seqsync_ctl)
 install(TARGETS seqctl RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})

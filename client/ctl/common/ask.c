@@ -2,6 +2,7 @@
 
 #include "client/ctl/common/find.h"
 #include "client/exit_status.h"
+#include "daemon/net/zmq/frame_limit.h"
 
 #include <errno.h>
 #include <grp.h>
@@ -123,11 +124,17 @@ static int ask_probe(const struct ctl *ctl, const char *endpoint, uint64_t deadl
                             : ask_unreachable(error, endpoint, "connect", number);
 }
 
+static void ask_warn(const char *text)
+{
+    fprintf(stderr, "warning: %s\n", text);
+}
+
 static int ask_configure(void *socket)
 {
     int linger = 0;
     int64_t bytes_max = WIRE_ADMIN_ANSWER_MAX;
     int ipv6 = 1;
+    frame_limit_on_drop(ask_warn);
     if (zmq_setsockopt(socket, ZMQ_LINGER, &linger, sizeof(linger)) ||
         zmq_setsockopt(socket, ZMQ_MAXMSGSIZE, &bytes_max, sizeof(bytes_max)) ||
         zmq_setsockopt(socket, ZMQ_IPV6, &ipv6, sizeof(ipv6))) {

@@ -3,6 +3,7 @@
 #include "daemon/base/err.h"
 #include "daemon/host/tcp.h"
 #include "daemon/net/zmq/curve.h"
+#include "daemon/net/zmq/frame_limit.h"
 #include "daemon/net/zmq/io_threads.h"
 #include "proto/wire.h"
 
@@ -20,6 +21,8 @@
     (ZMQ_EVENT_CONNECTED | ZMQ_EVENT_HANDSHAKE_SUCCEEDED | ZMQ_EVENT_HANDSHAKE_FAILED_NO_DETAIL |  \
      ZMQ_EVENT_HANDSHAKE_FAILED_PROTOCOL | ZMQ_EVENT_HANDSHAKE_FAILED_AUTH |                       \
      ZMQ_EVENT_DISCONNECTED | ZMQ_EVENT_CONNECT_RETRIED)
+
+static_assert(SEND_HWM <= FRAME_LIMIT_CURVE_HWM, "a full queue must not end a connection");
 
 struct option {
     int name;
@@ -74,7 +77,7 @@ static const char *failure_text(uint16_t event, uint32_t value)
     if (event == ZMQ_EVENT_HANDSHAKE_FAILED_AUTH) {
         return "it does not know our key";
     }
-    if (event == ZMQ_EVENT_HANDSHAKE_FAILED_NO_DETAIL) {
+    if (event == ZMQ_EVENT_HANDSHAKE_FAILED_NO_DETAIL && value != FRAME_LIMIT_NOT_ZMTP) {
         return "the peer ends the handshake, perhaps because it expects other keys";
     }
     if (value == ZMQ_PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH) {

@@ -3,6 +3,7 @@
 #include "daemon/net/data/bulk_message.h"
 #include "daemon/net/data/bulk_private.h"
 #include "daemon/net/zmq/curve.h"
+#include "daemon/net/zmq/frame_limit.h"
 
 #include <errno.h>
 #include <seqsync/status.h>
@@ -13,6 +14,8 @@
 #define KEPT_MAX BULK_CREDITS /* messages that wait to be read where they are */
 #define KEPT_ALIGNMENT 8      /* of every type; libzmq puts short ones anywhere */
 #define PARTS_MAX (1 + RECORD_PARTS_MAX)
+
+static_assert(PARTS_MAX <= FRAME_LIMIT_PARTS, "the longest message must not end a connection");
 
 /* The sender that the connection was authenticated as must be the one that the frame names. */
 static bool frame_is_from(const struct bulk *bulk, zmq_msg_t *part, uint32_t node)

@@ -12,6 +12,7 @@
 #include "daemon/net/zmq/zsock.h"
 
 #include "daemon/base/err.h"
+#include "daemon/net/zmq/frame_limit.h"
 
 #include <assert.h>
 #include <poll.h>
@@ -119,6 +120,9 @@ static int zsock_receive(struct zsock *zsock, zmq_msg_t parts[ZSOCK_PARTS_MAX], 
             return ZSOCK_EMPTY;
         }
         more = zmq_msg_more(part) != 0;
+        if (!more) {
+            frame_limit_taken(part);
+        }
         if (part == &surplus) {
             zmq_msg_close(part);
         }

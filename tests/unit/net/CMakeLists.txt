@@ -27,3 +27,5 @@ seqsync_test(test_worker_port_stall LABEL unit
 target_link_options(test_worker_port_stall PRIVATE -Wl,--wrap=sendmsg)
 seqsync_test(test_link_meter LABEL unit SOURCES test_link_meter.c LINK seqsync_net)
 seqsync_test(test_record LABEL unit SOURCES test_record.c LINK seqsync_net seqsync_test_support)
+seqsync_test(test_frame_limit LABEL unit SOURCES test_frame_limit.c LINK seqsync_net seqsync_test_support)
+add_dependencies(test_frame_limit seqsyncd seqctl)
