@@ -38,8 +38,8 @@ def writes_of(tensors: Iterable[Tensor]) -> Writes:
 
 def of_process() -> Writes:
     """Lists all plain tensors. No other thread runs meanwhile, and so none builds an object."""
-    objects = itertools.chain.from_iterable(itertools.starmap(gc.get_objects, [()]))
-    objects, same = itertools.tee(objects)
+    on_demand = itertools.chain.from_iterable(itertools.starmap(gc.get_objects, [()]))
+    objects, same = itertools.tee(on_demand)
     are_tensors = map(operator.is_, map(type, same), itertools.repeat(Tensor))
     return writes_of(list(itertools.compress(objects, are_tensors)))
 
@@ -54,7 +54,7 @@ class EarlierTensors:
 
     def __init__(self, listed: Writes | None, changing: Iterable[Tensor]) -> None:
         self._writes = writes_of(list(_operands.values()))
-        self._listed = listed or {}
+        self._listed = listed or writes_of([])
         self._changing = writes_of(changing)
 
     def has(self, x: Tensor) -> bool:

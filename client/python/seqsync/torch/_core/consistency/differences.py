@@ -73,7 +73,7 @@ def digest(weights: Named, device: torch.device, sampled: Container[str] = ()) -
     """
     names = {id(x): name for name, x in reversed([*weights.items()])}  # of tied ones, the first
     whole = []
-    samples = []
+    samples: list[Tensor] = []
     for name, x in weights.items():
         if names[id(x)] != name:
             continue

@@ -71,7 +71,8 @@ class Slots(Names):
     """Selects the slots of an object, such as a dataclass with `slots=True`."""
 
     def __init__(self, owner: object) -> None:
-        super().__init__(owner, [x.__name__ for x in slots_of(type(owner))])
+        kind: type = type(owner)
+        super().__init__(owner, [x.__name__ for x in slots_of(kind)])
 
     def table(self) -> dict[str, Any]:
         """Returns a copy."""

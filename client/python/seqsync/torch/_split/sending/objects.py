@@ -56,7 +56,7 @@ def is_plain(kind: type) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def may_hold_state(kind: type) -> bool:
+def may_hold_state(kind: Any) -> bool:
     """Returns whether `kind` is plain, a holder such as `UserDict`, or the script's own holder."""
     if issubclass(kind, _OF_INTERPRETER) or hasattr(kind, "cache_info"):  # It must keep its dict.
         return False
@@ -69,9 +69,9 @@ def may_hold_state(kind: type) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def has_only_attributes(kind: type) -> bool:
+def has_only_attributes(kind: Any) -> bool:
     """Returns whether the dict and the slots of an instance are all its state."""
-    bases = set(kind.__mro__) - set(_PLAIN_BASES)
+    bases = [base for base in kind.__mro__ if base not in _PLAIN_BASES]
     return may_hold_state(kind) and all(x.__dictoffset__ or "__slots__" in vars(x) for x in bases)
 
 

@@ -590,9 +590,10 @@ class Reach:
 
     def _add_referents(self, path: str, x: Any, depth: int) -> None:
         """Enters a native object, such as the method `taken.append` or a writer of `csv`."""
-        if type(x) is types.BuiltinMethodType:
+        kind: Any = type(x)
+        if kind is types.BuiltinMethodType:
             self._names_in_calls.add(x.__name__)  # The code may know it by another name.
-        if has_dict(x) and objects.is_plain(type(x)):
+        if has_dict(x) and objects.is_plain(kind):
             self._add_object(path, x, depth)
             return
         values = gc.get_referents(x)

@@ -126,7 +126,8 @@ def _tables_of(x: Any) -> list[Any]:
         return [vars(x), compat.buffers_of(x), compat.modules_of(x)]
     if issubclass(type(x), type):
         return [contents.Names(x, None)]
-    slots = [contents.Slots(x)] if slots_of(type(x)) else []
+    kind: type = type(x)
+    slots = [contents.Slots(x)] if slots_of(kind) else []
     return [*slots, vars(x)] if has_dict(x) and type(vars(x)) is dict else slots
 
 

@@ -21,6 +21,7 @@ from torch.nn.utils.weight_norm import WeightNorm
 from seqsync import _packages
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
+from seqsync.torch._core.consistency import differences
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat, tree
@@ -304,7 +305,8 @@ class Request:
     def _compare_weights(self, reach: Reach) -> dict[int, str]:
         """Returns the names of the weights that the log need not hash, by id. Collective."""
         if self.options.refreshed:
-            return {id(p): path for path, p in reach.weights.items()}
+            sampled = set(differences.offloaded(reach.weights, self.stream_device))
+            return {id(p): path for path, p in reach.weights.items() if path not in sampled}
         outside = reach.weights_beside(self.runtime.settings.module)
         self.own_weights.compare(self.weights.unused, outside)
         if self.own_weights.obstacle:
