@@ -31,6 +31,8 @@ COUNTERS = {
     "d2h": "bytes copied from it",
     "collectives": "calls of NCCL, of which a group counts once",
     "communicators": "those that NCCL has opened",
+    "nonblocking_communicators": "those of them whose calls do not block",
+    "loopback_communicators": "those of them that would listen only on loopback",
     "received": "bytes from other ranks, except in reductions",
     "cudnn_plans": "execution plans that cuDNN has built",
     "findings": "faults that the mock has reported",
@@ -103,6 +105,20 @@ def planted_faults():
         with mock.patch.dict(os.environ, MOCK_GPU_FINDINGS=str(path)):
             yield (findings := [])
         findings += path.read_text().splitlines()
+
+
+def report(finding):
+    _library().mock_gpu_report(finding.encode())
+
+
+@contextlib.contextmanager
+def capturing():
+    """In the block, a use of an event that would void the capture of a CUDA graph is a finding."""
+    _library().mock_gpu_set_capturing(ctypes.c_bool(True))
+    try:
+        yield
+    finally:
+        _library().mock_gpu_set_capturing(ctypes.c_bool(False))
 
 
 def hang():

@@ -11,10 +11,14 @@ device code and of cuDNN's backend, as read from their sources and documentation
 
 import itertools
 import math
+import threading
 
 import torch
 
+import mock_gpu
 from mock_gpu.formula import Attention, Segment
+
+_backward_plans = {}  # of cuDNN: the strides of the output and of its gradient
 
 
 def _check_alignment(*tensors):
@@ -234,7 +238,32 @@ def _cudnn_attention_forward(results, has_values, **arguments):
         attention.forward(*_rows_first(out), lses, -math.inf)
 
 
+def _check_plan(out, grad, arguments):
+    """PyTorch 2.11 finds a thread's plan without these two strides, although the plan has them.
+
+    Later versions build another plan. The finding stands for them too, since seqsync supports both.
+    """
+    if grad.stride(-1) != 1:
+        grad = out  # PyTorch copies it into that layout
+    strides = [
+        [step for step, size in zip(x.stride(), x.shape, strict=True) if size > 1]
+        for x in (out, grad)
+    ]
+    operands = (arguments[name] for name in ("query", "key", "value", "attn_bias", "cum_seq_q"))
+    key = (
+        threading.get_native_id(),
+        *(None if x is None else (x.dtype, x.shape, x.stride()) for x in operands),
+        *(arguments[name] for name in ("max_q", "max_k", "dropout_p", "is_causal")),
+    )
+    if (planned := _backward_plans.setdefault(key, strides)) != strides:
+        mock_gpu.report(
+            f"cuDNN's plan for an output of {list(out.shape)} is reused with other strides: "
+            f"the output and its gradient have {strides}, and the plan has {planned}"
+        )
+
+
 def _cudnn_attention_backward(grad_out, out, logsumexp, results, has_values, **arguments):
+    _check_plan(out, grad_out, arguments)
     attention = _cudnn(is_backward=True, **arguments | {"seed": arguments["philox_seed"]})
     out, *gradients = _rows_first(out, grad_out, *results)
     _check_alignment(out)

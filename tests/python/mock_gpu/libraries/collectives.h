@@ -16,6 +16,8 @@ struct ncclComm {
     int index; // of this rank
     int device;
     mock::Links links;
+    bool is_blocking = true;
+    bool is_finalized = false;
     bool is_closed = false;
     int64_t collectives = 0;
     int splits = 0;

@@ -82,6 +82,11 @@ void report(const std::string &finding)
     }
 }
 
+extern "C" void mock_gpu_report(const char *finding)
+{
+    report(finding);
+}
+
 void die(const std::string &finding)
 {
     report(finding);

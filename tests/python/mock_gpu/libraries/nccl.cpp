@@ -2,8 +2,10 @@
 #include <sys/random.h>
 
 #include <algorithm>
+#include <cstdlib>
 #include <cstring>
 #include <mutex>
+#include <utility>
 
 #include "collectives.h"
 
@@ -27,9 +29,10 @@ ncclResult_t launch_group()
 {
     std::vector<Call> calls;
     calls.swap(grouped);
-    if (!calls.empty())
-        launch(calls);
-    return ncclSuccess;
+    if (calls.empty())
+        return ncclSuccess;
+    launch(calls);
+    return calls[0].communicator->is_blocking ? ncclSuccess : ncclInProgress;
 }
 
 bool allocate_buffers(ncclComm &communicator, int64_t bytes)
@@ -118,7 +121,28 @@ ncclResult_t open_communicator(ncclComm_t *result, uint64_t id, int index, int s
     if (!allocate_buffers(communicator, COMMUNICATOR_BYTES))
         return ncclUnhandledCudaError;
     count("communicators");
+    const char *interface = getenv("NCCL_SOCKET_IFNAME");
+    static const bool is_on_loopback = interface && !strcmp(interface, "lo"); // NCCL looks once
+    count("loopback_communicators", is_on_loopback);
     return ncclSuccess;
+}
+
+// From version 2.31 on, NCCL then waits for all members on this node, without a timeout.
+void finalize(ncclComm &communicator)
+{
+    drain();
+    if (std::exchange(communicator.is_finalized, true) ||
+        NCCL_VERSION_CODE < NCCL_VERSION(2, 31, 0))
+        return;
+    Links &links = communicator.links;
+    char token = 1;
+    std::vector<Transfer> transfers;
+    for (const Member &peer : links.members)
+        if (peer.node == links.members[communicator.index].node)
+            for (const bool is_send : {true, false})
+                transfers.push_back(
+                    {&links, peer.index, is_send, &token, 1, "the closing of a communicator"});
+    transfer(transfers);
 }
 
 // The object stays, so that a later call on it is a finding and not a crash.
@@ -128,7 +152,10 @@ ncclResult_t close_communicator(ncclComm_t communicator, bool aborts)
         return ncclSuccess;
     communicator->is_closed = true;
     communicator->links.is_aborted = aborts;
-    drain();
+    if (aborts)
+        drain(); // NCCL frees memory, which waits for the kernels of other communicators too
+    else
+        finalize(*communicator);
     communicator->links.close();
     reserve(communicator->device, -communicator->device_bytes);
     return ncclSuccess;
@@ -151,15 +178,20 @@ extern "C" ncclResult_t ncclCommInitRank(ncclComm_t *result, int size, ncclUniqu
 }
 
 extern "C" ncclResult_t ncclCommInitRankConfig(ncclComm_t *result, int size, ncclUniqueId id,
-                                               int rank, ncclConfig_t *)
+                                               int rank, ncclConfig_t *config)
 {
-    return ncclCommInitRank(result, size, id, rank);
+    const ncclResult_t status = ncclCommInitRank(result, size, id, rank);
+    if (status != ncclSuccess || !config || config->blocking)
+        return status;
+    (*result)->is_blocking = false;
+    count("nonblocking_communicators");
+    return ncclInProgress;
 }
 
 extern "C" ncclResult_t ncclCommInitRankScalable(ncclComm_t *result, int size, int rank, int,
-                                                 ncclUniqueId *ids, ncclConfig_t *)
+                                                 ncclUniqueId *ids, ncclConfig_t *config)
 {
-    return ncclCommInitRank(result, size, ids[0], rank);
+    return ncclCommInitRankConfig(result, size, ids[0], rank, config);
 }
 
 extern "C" ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t *result,
@@ -189,9 +221,10 @@ extern "C" ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncc
     return color == NCCL_SPLIT_NOCOLOR ? ncclSuccess : open_communicator(result, id, index, size);
 }
 
-extern "C" ncclResult_t ncclCommFinalize(ncclComm_t)
+extern "C" ncclResult_t ncclCommFinalize(ncclComm_t communicator)
 {
-    drain();
+    if (communicator && !communicator->is_closed)
+        finalize(*communicator);
     return ncclSuccess;
 }
 

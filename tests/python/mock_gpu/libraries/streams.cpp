@@ -107,6 +107,8 @@ uint64_t launched_collectives;
 uint64_t finished_collectives;
 bool has_hung;
 bool is_idle;
+bool is_capturing;
+thread_local cudaStreamCaptureMode capture_mode = cudaStreamCaptureModeGlobal;
 
 const int streams_survive_fork = pthread_atfork(
     [] { streams_mutex.lock(); }, [] { streams_mutex.unlock(); }, [] { streams_mutex.unlock(); });
@@ -201,6 +203,12 @@ cudaError_t poll(const Clock &clock, double ready_at)
         return cudaErrorNotReady;
     learn(clock);
     return cudaSuccess;
+}
+
+void check_beside_capture(const std::string &call)
+{
+    if (is_capturing && capture_mode == cudaStreamCaptureModeGlobal)
+        report(call + " in the global capture mode voids the capture of a CUDA graph");
 }
 
 std::string describe(const Access &access)
@@ -353,7 +361,21 @@ extern "C" void mock_gpu_set_idle(bool idle)
     is_idle = idle;
 }
 
+extern "C" void mock_gpu_set_capturing(bool capturing)
+{
+    Lock lock(streams_mutex);
+    is_capturing = capturing;
+}
+
 // Streams
+
+extern "C" cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode *mode)
+{
+    std::swap(*mode, capture_mode);
+    return cudaSuccess;
+}
+asm(".globl cuThreadExchangeStreamCaptureMode\n"
+    ".set cuThreadExchangeStreamCaptureMode, cudaThreadExchangeStreamCaptureMode");
 
 extern "C" cudaError_t cudaStreamCreateWithPriority(cudaStream_t *stream, unsigned, int priority)
 {
@@ -479,6 +501,7 @@ extern "C" cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t 
 extern "C" cudaError_t cudaEventQuery(cudaEvent_t event)
 {
     Lock lock(streams_mutex);
+    check_beside_capture(__func__);
     if (poll(event->clock, event->ready_at) == cudaSuccess)
         return cudaSuccess;
     if (std::exchange(event->polled_after, launches_so_far) != launches_so_far)
@@ -498,6 +521,7 @@ extern "C" cudaError_t cudaEventQuery(cudaEvent_t event)
 extern "C" cudaError_t cudaEventSynchronize(cudaEvent_t event)
 {
     Lock lock(streams_mutex);
+    check_beside_capture(__func__);
     wait_for(lock, event->clock);
     return cudaSuccess;
 }
