@@ -17,7 +17,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 import seqsync.torch
 from seqsync.torch import Context, Mask
 from seqsync.torch._core.gpu import cudnn_plans
-from seqsync.torch._kernels import names
+from seqsync.torch._kernels import fused, names, rounded
+from seqsync.torch._kernels.options import Options
+from seqsync.torch._plan.segments import VarlenCall
 
 pytestmark = needs("torch", "2.16", "cuDNN for several sequences")
 
@@ -232,6 +234,46 @@ def named_for_script():
 @pytest.mark.prerelease
 def test_the_scripts_call_keeps_cudnn_if_it_is_named(gpus):
     gpus(named_for_script)
+
+
+def gradient_layouts():
+    """All calls of 512 tokens have one plan, and the mock reports any that does not fit it."""
+    choices = cudnn_plans.KernelChoices(cudnn_plans.PlanHistory())
+    sdpa = functools.partial(F.scaled_dot_product_attention, is_causal=True)
+    padded = functools.partial(rounded.on_batch, sdpa, sizes=(512, 512))
+
+    def unpadded(*qkv):
+        return choices.sdpa(sdpa, *qkv, causal=True)[0]
+
+    def new(tokens, has_heads_first=False):
+        x = torch.randn(1, tokens, HEADS, HEAD_DIM).bfloat16().cuda().transpose(1, 2)
+        return (x.contiguous() if has_heads_first else x).requires_grad_()
+
+    with sdpa_kernel(CUDNN), mock_gpu.counting() as counts:
+        for function, tokens in (sdpa, 512), (padded, 500), (unpadded, 512):
+            x = new(tokens)
+            function(x, x, x).backward(new(tokens, has_heads_first=function is not sdpa))
+
+        # The output of SDPA has the layout of its queries, and ours has not.
+        x = new(512, has_heads_first=True)
+        sdpa(x, x, x).backward(new(512))
+        rows = x.detach()[0].transpose(0, 1)
+        bounds = torch.tensor([0, 512], dtype=torch.int32)
+        call = VarlenCall(None, None, bounds, bounds, 512, 512, True, None)
+        out, lse, backward = fused.cudnn(call, rows, rows, rows, Options(scale=1.0))
+        # On the thread of autograd, as in training
+        x.register_hook(lambda _: backward([rows, out, lse, out], rows, rows) and None)
+        x.sum().backward()
+    assert counts["cudnn"] == 10
+
+    x = new(512)
+    with sdpa_kernel(CUDNN), mock_gpu.planted_faults() as findings:
+        sdpa(x, x, x).backward(new(512, has_heads_first=True))
+    assert len(findings) == 1 and "reused with other strides" in findings[0], findings
+
+
+def test_calls_that_share_a_plan_have_one_layout_of_the_gradient(gpus):
+    gpus(gradient_layouts, workers=1)
 
 
 def saves_flash(_, operator, *args, **kwargs):

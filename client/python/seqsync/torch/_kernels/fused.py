@@ -108,6 +108,35 @@ def dense(x: Tensor) -> Tensor:
     return x.as_strided(x.shape, [math.prod(x.shape[axis + 1 :]) for axis in range(x.ndim)])
 
 
+def fix_gradient_layout(out: Tensor) -> Tensor:
+    """Returns `out`, whose gradient will lie in memory as [samples, tokens, heads, head_dim].
+
+    PyTorch 2.11 finds cuDNN's plan for a backward pass by the strides of Q, K and V alone. The plan
+    has those of the first gradient too, and misreads any other. So all calls must use one layout.
+    This is the one that a model's unsplit call has, if the model then merges the heads.
+    """
+    position = out.output_nr
+
+    def with_layout(grads: Sequence[Tensor | None]) -> tuple[Tensor | None, ...]:
+        result = list(grads)
+        if (grad := grads[position]) is not None:
+            result[position] = grad.transpose(1, 2).contiguous().transpose(1, 2)
+        return tuple(result)
+
+    if out.grad_fn:
+        out.grad_fn.register_prehook(with_layout)
+    return out
+
+
+def _for_cudnn(grad: Tensor, q: Tensor, out: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """Returns them in the layouts of an SDPA call, which may share their plan.
+
+    The output of such a call orders its axes as Q does. See also `fix_gradient_layout`.
+    """
+    has_rows_first = q.stride(0) >= q.stride(1)
+    return dense(grad), q if has_rows_first else dense(q), dense(out)
+
+
 def starts(call: VarlenCall, q: Tensor) -> list[Tensor]:
     """Returns the first rows of the segments' queries and keys, on the device."""
     return [upload(x, q.device) for x in (call.q_starts, call.k_starts)]
@@ -125,7 +154,8 @@ def cudnn(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Options) -
 
     def backward(rows: list[Tensor], k: Tensor, v: Tensor) -> Sequence[Tensor]:
         q, out, lse, grad = rows
-        inputs = dense(grad), q, k, v, dense(out), dense(lse.t())
+        grad, q, out = _for_cudnn(grad, q, out)
+        inputs = grad, q, k, v, out, dense(lse.t())
         return [
             *compat.cudnn_varlen_backward(
                 *inputs, *state, None, *sizes, 0.0, call.causal, scale=scale
@@ -147,7 +177,8 @@ def _cudnn_dense(call: VarlenCall, q: Tensor, k: Tensor, v: Tensor, options: Opt
 
     def backward(rows: list[Tensor], k: Tensor, v: Tensor) -> Sequence[Tensor]:
         q, out, lse, grad = rows
-        inputs = map(_as_batch, (dense(grad), q, k, v, dense(out)))
+        grad, q, out = _for_cudnn(grad, q, out)
+        inputs = map(_as_batch, (grad, q, k, v, out))
         lse = dense(lse.t()).view(lse_shape)
         grads = compat.cudnn_attention_backward(
             *inputs, lse, *state, None, *sizes, *flags, scale=scale

@@ -117,4 +117,6 @@ def on_batch(
     queries, keys = sizes
     if keys != k.shape[2]:
         k, v = with_tokens(k, keys), with_tokens(v, keys)
-    return function(with_tokens(q, queries), k, v)[:, :, : q.shape[2]]
+    out = function(with_tokens(q, queries), k, v)
+    # The gradient of this slice has the layout of `fused.fix_gradient_layout`, without a copy.
+    return out.transpose(1, 2)[:, : q.shape[2]].transpose(1, 2)

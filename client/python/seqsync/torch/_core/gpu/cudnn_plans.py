@@ -170,9 +170,9 @@ class KernelChoices:
 
         The second result names the kernel, if it ran in place of cuDNN.
         """
-        if not q.is_cuda or q.ndim != 4:
-            return function(q, k, v), None
         dtype = torch.get_autocast_dtype("cuda") if torch.is_autocast_enabled("cuda") else q.dtype
+        if not q.is_cuda or q.ndim != 4 or dtype.itemsize != 2:  # cuDNN takes only 16 bits
+            return function(q, k, v), None
         tokens = q.shape[2], k.shape[2]
         sizes = rounded.batch_sizes(q, k, mask, causal)
         kind = _kind_of(layer) if layer else (q.shape[3], tokens[0] == tokens[1], mask is None)
@@ -204,7 +204,7 @@ class KernelChoices:
         if sizes and choice.is_rounded:
             return rounded.on_batch(function, q, k, v, sizes), None
         if not choice.other_kernel:
-            return function(q, k, v), None
+            return fused.fix_gradient_layout(function(q, k, v)), None
         with _without_cudnn():
             return function(q, k, v), choice.other_kernel
 
