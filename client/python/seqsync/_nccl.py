@@ -1,8 +1,29 @@
-"""The variables of NCCL that seqsync sets, unless the user has. NCCL reads each only once."""
+"""The variables of NCCL that seqsync sets, unless the user or an administrator has.
+
+NCCL reads each only once. It takes the environment first, and then its configuration files.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Iterator
+
+_SYSTEM_FILE = "/etc/nccl.conf"
+
+
+def _is_configured(name: str) -> bool:
+    own_file = os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf")
+    return name in os.environ or any(_is_in_file(name, x) for x in (own_file, _SYSTEM_FILE))
+
+
+def _is_in_file(name: str, path: str) -> bool:
+    """Like NCCL, it allows no spaces around the name, and skips a file that it cannot read."""
+    try:
+        with open(path, "rb") as lines:
+            return any(line.startswith(f"{name}=".encode()) for line in lines)
+    except OSError:
+        return False
 
 
 def order_launches() -> None:
@@ -11,7 +32,8 @@ def order_launches() -> None:
     Those of seqsync and of the script could otherwise wait for each other. This must precede the
     script's first use of NCCL.
     """
-    os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")
+    if not _is_configured("NCCL_LAUNCH_ORDER_IMPLICIT"):
+        os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] = "1"
 
 
 def survive_lost_ranks() -> None:
@@ -19,6 +41,18 @@ def survive_lost_ranks() -> None:
     os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "2")
 
 
-def listen_on_loopback() -> None:
-    """Keeps NCCL's sockets within this host, for every communicator of the process."""
-    os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
+@contextlib.contextmanager
+def on_loopback() -> Iterator[None]:
+    """Keeps the sockets of all communicators within this host, if the block opens the first one.
+
+    Child processes may need the network, so the variable is gone after the block.
+    """
+    name = "NCCL_SOCKET_IFNAME"
+    if _is_configured(name):
+        yield
+        return
+    os.putenv(name, "lo")  # Another thread may copy `os.environ` meanwhile.
+    try:
+        yield
+    finally:
+        os.unsetenv(name)

@@ -5,9 +5,12 @@ import ctypes
 import ipaddress
 import os
 import socket
+import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
+import mock_gpu
 import pytest
 import torch
 import torch.distributed as dist
@@ -17,6 +20,7 @@ from support.processes import finish, line, network, until
 from support.split.variable import set_variable
 from torch import nn
 
+from seqsync import _nccl
 from seqsync._launching.rendezvous import is_on_one_host
 from seqsync.torch import Context
 
@@ -169,6 +173,7 @@ def test_several_hosts_without_a_store_open_one(ranks):
 
 def with_nccl(folder, mode):
     os.environ.pop("NCCL_SOCKET_IFNAME", None)
+    os.environ["NCCL_CONF_FILE"] = str(folder / "nccl.conf")
     if mode == "variable":
         join(folder)
         assert not train_in_turns("cuda")
@@ -176,15 +181,43 @@ def with_nccl(folder, mode):
         assert sum_on_device("cuda") == 8
         assert not listeners()
     assert sys.modules["seqsync.torch._transport.communicator"]._backends
-    return os.environ.get("NCCL_SOCKET_IFNAME")
+    child = subprocess.run(["printenv", "NCCL_SOCKET_IFNAME"], capture_output=True, timeout=60)
+    assert not child.stdout, "a child process has lost its network"
+    return bool(mock_gpu.counters()["loopback_communicators"])
 
 
 @pytest.mark.oldest
-@pytest.mark.parametrize(("mode", "interface"), [("no group", "lo"), ("variable", None)])
+@pytest.mark.parametrize("mode", ["no group", "configured", "variable"])
 @pytest.mark.needs_mock("an NCCL without ports")
-def test_gpus_on_one_host_need_no_port_for_a_store(gpus, tmp_path, mode, interface):
-    """The mock's NCCL has no TCP sockets. A script with NCCL of its own chooses the interface."""
-    assert gpus(with_nccl, tmp_path, mode) == [interface] * 2
+def test_gpus_on_one_host_need_no_port_for_a_store(gpus, tmp_path, mode):
+    """The mock's NCCL has no TCP sockets. NCCL's file or the script's group sets the interface."""
+    if mode == "configured":
+        (tmp_path / "nccl.conf").write_text("NCCL_SOCKET_IFNAME=eth0\n")
+    assert gpus(with_nccl, tmp_path, mode) == [mode == "no group"] * 2
+
+
+@pytest.mark.parametrize(
+    ("file", "is_named", "prefix", "expected"),
+    [
+        ("named.conf", True, "", None),
+        (".nccl.conf", False, "", None),
+        (".nccl.conf", True, "", "1"),  # NCCL reads the named file in its place
+        ("system.conf", True, "", None),
+        ("system.conf", False, "#", "1"),
+        ("system.conf", False, " ", "1"),
+    ],
+)
+def test_a_setting_in_the_files_of_nccl_wins(tmp_path, file, is_named, prefix, expected):
+    name = "NCCL_LAUNCH_ORDER_IMPLICIT"
+    (tmp_path / file).write_text(f"NCCL_DEBUG=WARN\n{prefix}{name}=0\n")
+    named = str(tmp_path / "named.conf") if is_named else ""
+    with (
+        mock.patch.dict(os.environ, HOME=str(tmp_path), NCCL_CONF_FILE=named),
+        mock.patch.object(_nccl, "_SYSTEM_FILE", str(tmp_path / "system.conf")),
+    ):
+        os.environ.pop(name, None)
+        _nccl.order_launches()
+        assert os.environ.get(name) == expected
 
 
 @pytest.mark.parametrize(

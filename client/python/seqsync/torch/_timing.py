@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import statistics
@@ -100,21 +101,24 @@ class Ring(torch.autograd.Function):
         return dq, *earlier().chunk(2, 1)
 
 
-def _init_process_group(backend: str) -> None:
+def _init_process_group(device: torch.device) -> None:
     """On one host, the group listens only on loopback, and seqsync-run's folder has its store."""
     rank, size = _session.launched_ranks()
     place = "env://"
-    if rendezvous.is_on_one_host(size):
-        _nccl.listen_on_loopback()
+    is_local = rendezvous.is_on_one_host(size)
+    if is_local:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
         if folder := os.environ.get(progress.VARIABLE):
             place = f"file://{folder}/store"
-    dist.init_process_group(backend, place, rank=rank, world_size=size)
+    backend = "nccl" if device.type == "cuda" else "gloo"
+    with _nccl.on_loopback() if is_local else contextlib.nullcontext():
+        dist.init_process_group(backend, place, rank=rank, world_size=size)
+        dist.all_reduce(torch.zeros(1, device=device))  # which opens the communicator
 
 
 def compare(device: torch.device, tokens: int, transport: str) -> bool:
     """Prints the times on rank 0, and returns whether all contenders agree. Collective."""
-    _init_process_group("nccl" if device.type == "cuda" else "gloo")
+    _init_process_group(device)
     rank = dist.get_rank()
     size = dist.get_world_size()
     is_half = device.type == "cuda" and torch.cuda.get_device_capability(device) >= (8, 0)

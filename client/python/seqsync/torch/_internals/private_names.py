@@ -248,7 +248,7 @@ SAVES = Feature(
 NCCL = Feature(
     "the transport between GPUs",
     {
-        "torch.distributed.ProcessGroupNCCL": "Options._timeout shutdown|_shutdown "
+        "torch.distributed.ProcessGroupNCCL": "Options._timeout abort|_shutdown "
         "_start_coalescing _end_coalescing _allgather_base",
     },
 )

@@ -19,7 +19,10 @@ import itertools
 import math
 import os
 import socket
+import threading
+import time
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -35,11 +38,14 @@ from seqsync._launching.rendezvous import LOOPBACK
 from seqsync._session import Session
 from seqsync.errors import Error, warn
 from seqsync.torch._internals import compat
+from seqsync.torch._transport.gpu_threads import use_device
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.job import Job
 from seqsync.torch._transport.log import Log, LogEntry, Sum
 from seqsync.torch._transport.memory import nccl_bytes
 from seqsync.torch._transport.watch import GRACE_SECONDS, Watch
+
+_ABORT_SECONDS = 60
 
 _open: dict[tuple[Any, ...], Communicators | None] = {}
 # By the type of device, the ranks in the whole run and the purpose. Jobs of different ranks share
@@ -126,6 +132,7 @@ class Communicators:
         node_size: int,
         given: Any,
         is_world: bool,
+        needs_network: bool,
     ) -> None:
         self.device = device
         self.watch = Watch(device, session)
@@ -140,6 +147,7 @@ class Communicators:
         self._networks = networks  # of each rank
         self._given = given
         self._is_world = is_world
+        self._needs_network = needs_network  # for any communicator of NCCL in this process
         self._opened: dict[tuple[range, str], Communicator] = {}
 
     @property
@@ -174,8 +182,10 @@ class Communicators:
         with torch.cuda.device(self.device):
             torch.cuda.empty_cache()  # NCCL allocates outside of PyTorch's cache
         before = _free_or_reserved(self.device)
-        communicator = Communicator(self._backend(ranks, purpose), ranks, self.watch)
-        self._warm_up(communicator, purpose)
+        is_first = not any(key[0] == "cuda" for key in _backends)
+        with _nccl.on_loopback() if is_first and not self._needs_network else nullcontext():
+            communicator = Communicator(self._backend(ranks, purpose), ranks, self.watch)
+            self._warm_up(communicator, purpose)
         nccl_bytes[self.device] += max(before - _free_or_reserved(self.device), 0)
         return communicator
 
@@ -234,11 +244,12 @@ def connect(
         session.ledger.close()  # its waits are no part of a deadlock of the script
         networks = group.objects(_launch.own_network())
         is_local = len(set(networks)) == 1
-        if is_local and device.type == "cuda" and _is_only_user_of_nccl(group):
-            _nccl.listen_on_loopback()
+        needs_network = not (is_local and device.type == "cuda" and _is_only_user_of_nccl(group))
         store = _local_store(group, job) if is_local else _network_store(group, job)
         node_size = _node_size(group, job)
-        _open[key] = Communicators(session, device, store, networks, node_size, given, is_world)
+        _open[key] = Communicators(
+            session, device, store, networks, node_size, given, is_world, needs_network
+        )
     return _open[key]
 
 
@@ -343,26 +354,55 @@ def _new_backend(
         if is_local and not os.environ.get("GLOO_SOCKET_IFNAME"):
             options = compat.gloo_options(LOOPBACK, timeout)  # in place of the host's name
         return dist.ProcessGroupGloo(store, rank, size, options)
+    may_abort = rendezvous.store_of_helpers is not None  # only `single` calls `abort_all`
     with torch.cuda.device(device):
-        return compat.nccl_group(store, rank, size, timeout, device)
+        return compat.nccl_group(store, rank, size, timeout, device, may_abort)
 
 
 def abort_all() -> None:
-    """Ends NCCL's kernels that wait for a dead rank, so that this process can go on alone."""
+    """Ends NCCL's kernels that wait for a dead rank, so that this process can go on alone.
+
+    An abort frees memory, and so waits for the kernels of the other communicators. So all aborts
+    run at once, each on a thread, as in a group of NCCL. A real group would need all of them on one
+    thread, which PyTorch's older backend leaves for each abort. Its newer one cannot start a group.
+    """
+    gpus = []
     for links in filter(None, list(_open.values())):
         links.watch.abandon()
-    for key in [key for key in list(_backends) if key[0] == "cuda"]:
-        _inherited.append(backend := _backends.pop(key))
+        if links.device.type == "cuda":
+            gpus.append(links.device)
+
+    def abort(backend: Any) -> None:
+        use_device(gpus[0])
         compat.abort(backend)
+
+    threads = [
+        threading.Thread(target=abort, args=[backend], name="seqsync abort", daemon=True)
+        for backend in _take_nccl_backends()
+    ]
+    for thread in threads:
+        thread.start()
+    deadline = time.monotonic() + _ABORT_SECONDS
+    for thread in threads:
+        thread.join(max(deadline - time.monotonic(), 0))
     nccl_bytes.clear()
 
 
+def _take_nccl_backends() -> list[Any]:
+    backends = [_backends.pop(key) for key in list(_backends) if key[0] == "cuda"]
+    _inherited.extend(backends)
+    return backends
+
+
 def _shut_down() -> None:
-    """At exit. All ranks close their communicators in the order in which they have opened them."""
+    """At exit, once no rank needs the communicators any more.
+
+    It aborts them. Since NCCL 2.31, an orderly close waits for all ranks of the node without a
+    timeout, and one of them may have failed or may run for much longer.
+    """
     if all(each.watch.has_finished for each in _open.values() if each):
-        for (device_type, _, _), backend in _backends.items():
-            if device_type == "cuda":
-                compat.shut_down(backend)
+        for backend in _take_nccl_backends():
+            compat.abort(backend)
 
 
 def _after_fork() -> None:

@@ -29,6 +29,7 @@ from seqsync import _session
 from seqsync._messages import SAME_CALLS
 from seqsync._session import Session
 from seqsync.errors import Error
+from seqsync.torch._transport.gpu_threads import use_device
 from seqsync.torch._transport.watch import GRACE_SECONDS, POLL_SECONDS
 
 _SUCCESSORS_MAX = 4096
@@ -177,8 +178,7 @@ class Log:
     # The rest runs on the thread.
 
     def _run(self) -> None:
-        if self._device.type == "cuda":
-            torch.cuda.set_device(self._device)
+        use_device(self._device)
         seen = None
         since = time.monotonic()
         # The store ends with the first rank, and the watch reports a rank that is lost.

@@ -160,5 +160,5 @@ def has_passed(event: Any) -> bool:
     """Returns, without a wait, whether its device has reached a CUDA event."""
     try:
         return event is None or bool(event.query())
-    except RuntimeError:  # as while another thread captures a CUDA graph
+    except RuntimeError:  # as after a fault of the device, which the script's next call reports
         return False

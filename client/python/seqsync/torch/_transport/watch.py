@@ -17,6 +17,7 @@ from seqsync import _c
 from seqsync._holds import gate
 from seqsync._session import Session
 from seqsync.errors import Error
+from seqsync.torch._transport.gpu_threads import use_device
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.host import HostTransport
 from seqsync.torch._transport.job import Job
@@ -50,6 +51,9 @@ class Watch:
     call the daemon. So a thread does, in a job of its own: it enters a barrier whenever its device
     has reached a collective that some rank had not reached at the last one. The daemon names the
     rank that is missing.
+
+    Once all GPUs have reached the same collective, the threads go on meeting until it has ended on
+    all. So a rank learns when it may exit, whatever the scripts of the others do.
     """
 
     def __init__(self, device: torch.device, session: Session) -> None:
@@ -62,6 +66,8 @@ class Watch:
         self._marks: deque[tuple[int, Any]] = deque(maxlen=_MARKS_MAX)
         self._progress: dict[object, _Progress] = {}  # of each communicator
         self._least = 0  # the mark that all ranks had reached at the last barrier
+        self._is_ending = False  # whether none was further then, and some GPU was still busy
+        self._ended = 0  # the collectives that have ended on all GPUs
         if gate.expects_restart():
             session.on_reconnect = self._begin_again
         self._stop = threading.Event()
@@ -114,8 +120,7 @@ class Watch:
             raise Error(str(self.failure), self.failure.code)
 
     def _watch(self) -> None:
-        if self.device.type == "cuda":
-            torch.cuda.set_device(self.device)  # or a query would create a context on GPU 0
+        use_device(self.device)
         try:
             self._follow()
         except Error as error:
@@ -136,13 +141,21 @@ class Watch:
                 reached = self._marks.popleft()[0]
             try:
                 with self._session.lock:
-                    if reached > self._least:
-                        self._least = min(group.numbers(reached))[0]
+                    if reached > self._least or self._is_ending:
+                        self._meet(group, reached)
                     elif not self._is_idle():
                         self._session.call("collective_check", self._session)
             except Error as error:
                 if not (error.code in _c.DAEMON_LOSSES and gate.expects_restart()):
                     raise
+
+    def _meet(self, group: Group, reached: int) -> None:
+        is_busy = self.device.type == "cuda" and not self._is_idle()
+        marks, are_busy = zip(*group.numbers(reached, is_busy), strict=True)
+        self._least = min(marks)
+        self._is_ending = any(are_busy) and self._least == max(marks)
+        if not any(are_busy):
+            self._ended = self._least // 2
 
     def _begin_again(self) -> None:
         """The last barrier before a daemon's restart may have ended on only some ranks."""
@@ -153,11 +166,19 @@ class Watch:
 
     def _drain(self, seconds: float) -> bool:
         """Whether all collectives end within `seconds`, or this watch is closed."""
+        return self._wait_until(self._is_idle, seconds)
+
+    def _wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         deadline = time.monotonic() + seconds
-        while not (self._is_idle() or self._stop.wait(0.01)):
+        while not (condition() or self._stop.wait(0.01)):
             if time.monotonic() > deadline:
                 return False
         return True
+
+    def _is_unneeded(self) -> bool:
+        """NCCL's threads may still be sending to a slower GPU after this one has finished."""
+        is_needed = self.device.type == "cuda" and self._ended < self.started and not self.failure
+        return self._is_idle() and not is_needed
 
     def abandon(self) -> None:
         """Stops watching, since the communicators are aborted. Later collectives raise."""
@@ -168,7 +189,7 @@ class Watch:
         """At exit. The host may be ahead of its device, whose collectives other ranks need."""
         has_waited = all(each.end[0] == each.started for each in self._progress.values())
         if is_orderly and has_waited and not self.failure:
-            self._drain(self._session.step_timeout)
+            self._wait_until(self._is_unneeded, self._session.step_timeout)
         self._stop.set()
         self._session.interrupt()
         self._thread.join(GRACE_SECONDS)

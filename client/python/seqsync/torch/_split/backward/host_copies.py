@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from seqsync.torch._transport.daemon_sum import SUMS_MAX
+from seqsync.torch._transport.gpu_threads import use_device
 
 PART_BYTES = 32 << 20
 
@@ -36,7 +37,7 @@ class HostCopies:
         if device.type == "cpu":
             work.wait()
             return
-        torch.cuda.set_device(device)  # A context manager would return to GPU 0, and open it.
+        use_device(device)
         torch.cuda.set_stream(_stream_of(device))
         work.wait()
         event = torch.cuda.Event(blocking=True)
