@@ -98,7 +98,7 @@ def _zeroed_shapes():
     x = torch.ones(5, device="cuda", requires_grad=True)
     with (
         mock.patch.object(new_memory, "_fill_with_zeros") as fill,
-        operand_log.recording(operand_log.OperandLog()),
+        operand_log.recording(operand_log.OperandLog({})),
         new_memory.zeroed(mock.Mock(tile_tokens=None), DEFAULT_OPTIONS),
         torch.autograd.graph.save_on_cpu(pin_memory=True),
     ):

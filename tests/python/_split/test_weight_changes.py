@@ -169,7 +169,7 @@ def hashes_in_six_steps():
     job = Job("DDP")
     model = job.wrap()
     job.optimizers[model] = torch.optim.AdamW(model.parameters())
-    with mock.patch.object(differences, "digest", wraps=differences.digest) as digest:
+    with mock.patch.object(differences, "start_digest", wraps=differences.start_digest) as digest:
         job.train(model, lambda x, _: error(model(x), x), steps=6)
     return sum(bool(call.args[0]) for call in digest.call_args_list)
 

@@ -61,8 +61,10 @@ def modules(root: nn.Module) -> Sequence[nn.Module]:
     return list(found)
 
 
-def named_modules(root: nn.Module, prefix: str = "") -> list[tuple[str, nn.Module]]:
-    """Returns each module with its first name."""
+def named_modules(
+    root: nn.Module, prefix: str = "", further: list[tuple[str, nn.Module]] | None = None
+) -> list[tuple[str, nn.Module]]:
+    """Returns each module with its first name. It adds the other names to `further`."""
     found: dict[nn.Module, str] = {}
     pending: list[tuple[str, nn.Module | None]] = [(prefix, root)]
     while pending:
@@ -72,6 +74,8 @@ def named_modules(root: nn.Module, prefix: str = "") -> list[tuple[str, nn.Modul
             start = f"{path}." if path else ""
             for name, child in reversed(module._modules.items()) if module._modules else ():
                 pending.append((start + name, child))
+        elif module is not None and further is not None:
+            further.append((path, module))
     if _overrides(found, "named_modules"):
         return list(root.named_modules(prefix=prefix))
     return list(zip(found.values(), found, strict=True))

@@ -12,6 +12,7 @@ import itertools
 import operator
 import weakref
 from collections.abc import Iterable
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -37,11 +38,17 @@ def writes_of(tensors: Iterable[Tensor]) -> Writes:
 
 
 def of_process() -> Writes:
-    """Lists all plain tensors. No other thread runs meanwhile, and so none builds an object."""
-    on_demand = itertools.chain.from_iterable(itertools.starmap(gc.get_objects, [()]))
-    objects, same = itertools.tee(on_demand)
-    are_tensors = map(operator.is_, map(type, same), itertools.repeat(Tensor))
-    return writes_of(list(itertools.compress(objects, are_tensors)))
+    """Lists all plain tensors.
+
+    A thread that builds a tuple fails if another list refers to that tuple meanwhile. So the three
+    steps are lazy, and one call of C runs them all, during which no other thread can.
+    """
+    objects: list[Any] = []
+    listing = map(objects.extend, itertools.starmap(gc.get_objects, [()]))
+    are_tensors = map(operator.is_, map(type, objects), itertools.repeat(Tensor))
+    clearing = map(list.clear, [objects])
+    found = list(itertools.chain(listing, itertools.compress(objects, are_tensors), clearing))
+    return writes_of(x for x in found if x is not None)
 
 
 class EarlierTensors:

@@ -29,6 +29,7 @@ from torch import Tensor, nn
 from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._transport import hashes
 from seqsync.torch._transport.group import Group
+from seqsync.torch._transport.memory import Download
 from seqsync.torch._transport.parts import as_words, parts_of
 
 _SAMPLE = 32  # elements of each part of an offloaded weight, at least
@@ -51,7 +52,7 @@ class WeightDifference(NamedTuple):
     excess: float  # as a multiple of what rounding explains
 
 
-class Comparison(NamedTuple):
+class HashedWeights(NamedTuple):
     """Holds names of weights that all ranks have. It is equal on all ranks."""
 
     hashed: set[str]  # all that were read in full
@@ -65,12 +66,19 @@ def offloaded(weights: Named, device: torch.device) -> list[str]:
     return [name for name, x in weights.items() if x.is_cpu and not x.requires_grad]
 
 
-@unrecorded
 def digest(weights: Named, device: torch.device, sampled: Container[str] = ()) -> int:
     """Returns one hash of all `weights`, in which only a sample stands for the `sampled` ones.
 
     It is computed on `device`, and depends neither on where the weights lie nor on their strides.
     """
+    return start_digest(weights, device, sampled)()
+
+
+@unrecorded
+def start_digest(
+    weights: Named, device: torch.device, sampled: Container[str] = ()
+) -> Callable[[], int]:
+    """Returns a function that waits for the `digest`. The host may do other work until then."""
     names = {id(x): name for name, x in reversed([*weights.items()])}  # of tied ones, the first
     whole = []
     samples: list[Tensor] = []
@@ -81,10 +89,12 @@ def digest(weights: Named, device: torch.device, sampled: Container[str] = ()) -
             samples += map(_sample, parts_of(x))
         else:
             whole += parts_of(x)
-    is_on_gpu = device.type == "cuda" and bool(whole)
-    of_whole = hashes.on_gpu(whole, device) if is_on_gpu else hashes.on_host(whole)
-    shapes = tuple(x.shape for x in whole)
-    return hash((shapes, hashes.on_host(samples), int(of_whole)))
+    known = tuple(x.shape for x in whole), hashes.on_host(samples)
+    if device.type == "cuda" and whole:
+        download = Download(hashes.on_gpu(whole, device))
+        return lambda: hash((known, int(download.wait())))
+    result = hash((known, hashes.on_host(whole)))
+    return lambda: result
 
 
 def _sample(x: Tensor) -> Tensor:
@@ -100,16 +110,23 @@ def _sample(x: Tensor) -> Tensor:
 
 
 def compare(
-    group: Group, weights: Named, device: torch.device, settle: Callable[[], None] = lambda: None
-) -> Comparison:
+    group: Group,
+    weights: Named,
+    device: torch.device,
+    started: Callable[[], int] | None = None,
+    settle: Callable[[], None] = lambda: None,
+) -> HashedWeights:
     """Compares the bits of `weights`. Usually that takes one message. Collective.
 
-    `settle` lets a block swapper finish, whose memory holds another block until then.
+    Args:
+        started: The result of `start_digest`, in which the offloaded weights are sampled.
+        settle: Lets a block swapper finish, whose memory holds another block until then.
     """
     sampled = offloaded(weights, device)
-    own = list(weights), sampled, digest(weights, device, set(sampled))
+    started = started or start_digest(weights, device, set(sampled))
+    own = list(weights), sampled, started()
     if not group.compare(weights=own):
-        return Comparison(weights.keys() - sampled, [])
+        return HashedWeights(weights.keys() - sampled, [])
 
     # The ranks may have other names, or offload other weights.
     settle()
@@ -118,9 +135,9 @@ def compare(
     unread = common & set().union(*all_sampled)
     weights = {name: weights[name] for name in names[0] if name in common}
     if not group.compare(weights=digest(weights, device, unread)):
-        return Comparison(common - unread, [])
+        return HashedWeights(common - unread, [])
     digests = {name: digest({name: x}, device) for name, x in weights.items()}
-    return Comparison(common, differing_names(group.objects(digests)))
+    return HashedWeights(common, differing_names(group.objects(digests)))
 
 
 def differing_names(tables: Sequence[Mapping[str, object]]) -> list[str]:

@@ -67,7 +67,7 @@ class NamesAmong(Names):
         return {name: x for name, x in self.table().copy().items() if name in (self.names or ())}
 
 
-class Slots(Names):
+class SlotNames(Names):
     """Selects the slots of an object, such as a dataclass with `slots=True`."""
 
     def __init__(self, owner: object) -> None:
@@ -280,7 +280,7 @@ def _assign(x: Any, key: Any, value: object) -> None:
         x, key = Names(x, ()), "cell_contents"
     if not isinstance(x, Names):
         table = x
-    elif isinstance(x, Slots):  # A frozen dataclass refuses `setattr`.
+    elif isinstance(x, SlotNames):  # A frozen dataclass refuses `setattr`.
         owner = x.owner
         object.__delattr__(owner, key) if is_removed else object.__setattr__(owner, key, value)
         return

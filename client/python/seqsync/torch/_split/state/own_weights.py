@@ -49,20 +49,27 @@ class OwnWeights:
         self._borrowed: int | None = None  # the version that is in place of this rank's
         self._writes: dict[str, int] = {}  # to the trainable weights, as they were parked
 
-    def compare(self, unused: Container[int], outside: Mapping[str, Tensor]) -> None:
-        """Finds the weights that differ. Collective.
+    def start_comparison(
+        self, unused: Container[int], outside: Mapping[str, Tensor]
+    ) -> Callable[[], None]:
+        """Starts the hash. The result finds the weights that differ, and is collective.
 
         Args:
             unused: The ids of the model's weights that the call cannot reach.
             outside: The weights beside the model that it may use, by path.
         """
-        module = self._runtime.settings.module
+        module, device = self._runtime.settings.module, self._device
         named = weights.of_module(module, self._runtime.parameters.by_name())
         used = {name: x for name, x in named.items() if id(x) not in unused} | dict(outside)
-        comparison = differences.compare(self._group, used, self._device, self._settle)
-        self.log_names = weights.log_names(module, named | used, comparison.hashed)
-        if comparison.differing:
-            self._plan_lending({name: used[name] for name in comparison.differing}, outside)
+        started = differences.start_digest(used, device, set(differences.offloaded(used, device)))
+
+        def finish() -> None:
+            found = differences.compare(self._group, used, device, started, self._settle)
+            self.log_names = weights.log_names(module, named | used, found.hashed)
+            if found.differing:
+                self._plan_lending({name: used[name] for name in found.differing}, outside)
+
+        return finish
 
     def _plan_lending(self, differing: dict[str, Tensor], outside: Container[str]) -> None:
         layouts = {k: [(y.shape, y.dtype) for y in parts_of(x)] for k, x in differing.items()}

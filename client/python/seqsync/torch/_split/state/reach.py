@@ -377,17 +377,15 @@ class Reach:
                 path = self.links.first[id(p)] = f"{prefix}.{name}".lstrip(".")
                 self._add_weight(path, p)
             elif id(p) in self.links.first:
-                self._add_link(prefix, name, id(p))
+                self._add_link(f"{prefix}.{name}".lstrip("."), id(p))
         for i, shard in enumerate(fsdp1.shards_of(module) if fsdp1.is_unit(module) else ()):
             if id(shard) not in self._seen:
                 self._add_weight(f"{prefix}.shard {i}".lstrip("."), shard)
 
-    def _add_link(self, prefix: str, name: str, key: int) -> None:
+    def _add_link(self, path: str, key: int) -> None:
         """Notes a further name of a submodule or a weight."""
-        path = f"{prefix}.{name}".lstrip(".")
-        if self.links.first[key] != path:
-            self.links.further[path] = key
-            self.uses.add_name(path, name)
+        self.links.further[path] = key
+        self.uses.add_name(path, path.rpartition(".")[2])
 
     def _add_weight(self, path: str, p: Tensor) -> None:
         self._seen.add(id(p))
@@ -415,14 +413,15 @@ class Reach:
 
     def _add_modules(self, prefix: str, root: nn.Module) -> None:
         # A module and its twin are one (calls/twins.py).
-        named = tree.named_modules(root, prefix)
+        further: list[tuple[str, nn.Module]] = []
+        named = tree.named_modules(root, prefix, further)
         found = {path: x for path, x in named if id(vars(x)) not in self._seen_modules}
         self._seen_modules.update(map(id, map(vars, found.values())))
         self._seen.update(map(id, found.values()))
         self.modules += found.values()
         self.links.first.update(zip(map(id, map(vars, found.values())), found, strict=True))
-        if sum(map(len, map(compat.modules_of, found.values()))) >= len(found):  # It is no tree.
-            self._add_links_of_children(found)
+        for path, module in further + [x for x in named if x[0] not in found]:
+            self._add_link(path, id(vars(module)))
         self._objects_left += _OBJECTS_PER_MODULE * len(found)
         for path, module in found.items():
             self._add_weights(path, module)
@@ -451,16 +450,6 @@ class Reach:
                 self._module_classes.add(type(module))
                 self._packages.add(_packages.package_of(type(module).__module__))
             self._add_class(type(module))
-
-    def _add_links_of_children(self, modules: dict[str, nn.Module]) -> None:
-        for path, module in modules.items():
-            for name, child in compat.modules_of(module).items():
-                key = id(getattr(child, "__dict__", None))
-                if self.links.first.get(key, "").lstrip(".") not in (
-                    "",
-                    f"{path}.{name}".lstrip("."),
-                ):
-                    self._add_link(path, name, key)
 
     def _add_table(self, path: str, table: Any, values: dict[Any, Any], depth: int) -> None:
         """Adds the `values` of a dict, or the attributes of an object.
@@ -610,7 +599,7 @@ class Reach:
 
     def _add_object(self, path: str, x: object, depth: int) -> None:
         attributes = dict(vars(x)) if has_dict(x) else {}
-        slots = contents.Slots(x)
+        slots = contents.SlotNames(x)
         if any(isinstance(value, _MACHINES) for value in (attributes | slots.read()).values()):
             self.machines.append(x)  # it follows what this rank has in its memory
             return

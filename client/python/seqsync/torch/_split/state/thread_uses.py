@@ -117,7 +117,7 @@ def id_of_table(table: Any) -> int:
     """Returns a number that is equal for all ways to refer to the attributes of one object."""
     if not isinstance(table, contents.Names):
         return id(table)
-    has_no_dict = isinstance(table.owner, type) or isinstance(table, contents.Slots)
+    has_no_dict = isinstance(table.owner, type) or isinstance(table, contents.SlotNames)
     return id(table.owner if has_no_dict else table.table())
 
 
@@ -127,7 +127,7 @@ def _tables_of(x: Any) -> list[Any]:
     if issubclass(type(x), type):
         return [contents.Names(x, None)]
     kind: type = type(x)
-    slots = [contents.Slots(x)] if slots_of(kind) else []
+    slots = [contents.SlotNames(x)] if slots_of(kind) else []
     return [*slots, vars(x)] if has_dict(x) and type(vars(x)) is dict else slots
 
 

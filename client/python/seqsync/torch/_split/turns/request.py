@@ -239,18 +239,22 @@ class Request:
         self.needs_plain_masks = offer is not None and self._may_repeat_whole(offer)
         if self.is_unknown and reach.outlet:
             raise UnsupportedError(f"it may write to a {reach.outlet}, once in each turn")
+        self.own_weights = OwnWeights(runtime, self.stream_device, reach.wait_for_threads)
+        compare_weights = self._start_comparing_weights(reach)
         self.state = SavedState(
             reach, options.changing, options.cache, self.is_unknown and not self.has_gradients
         )
         self.present = present.Present(
             self.state, self.stream_device, not self.hints.has_other_hooks
         )
-        self.own_weights = OwnWeights(runtime, self.stream_device, reach.wait_for_threads)
-        self._log_names = self._compare_weights(reach)
         self._listed_tensors = earlier_tensors.of_process() if options.is_first else None
         self.files = reach.files
         self._needed_generators = other_draws.needed_by(reach)
         lent = self.state.to_lend(runtime.group, self.stream_device)
+        compare_weights()  # The GPU has hashed them meanwhile.
+        if self.own_weights.obstacle:
+            reach.obstacle = self.own_weights.obstacle
+            self.hints = self.hints._replace(may_have_obstacle=True)
         self._streams = streams.get_states(self.stream_device)
         on_host = _for_planning(inputs, arguments.tensors, reach.modules)
         owner_state = OwnerState(self._streams, lent, gaps.of(arguments.tensors), on_host)
@@ -280,7 +284,8 @@ class Request:
         by_rank = group.numbers(digest, hooks, zlib.crc32(repr(reach.links).encode()), *own_flags)
         shapes, all_hooks, links, *flags = zip(*by_rank, strict=True)
         hints = SearchHints._make([*map(any, flags), len(set(all_hooks)) > 1])
-        if len(set(links)) > 1 and (obstacle := reach.links.difference(group, reach.uses)):
+        has_other_links = len(set(links)) > 1 and not self.options.refreshed  # or a stale copy
+        if has_other_links and (obstacle := reach.links.difference(group, reach.uses)):
             reach.obstacle = obstacle
             hints = hints._replace(may_have_obstacle=True)
         if len(set(shapes)) == 1:
@@ -302,17 +307,15 @@ class Request:
         reach.obstacle = first.obstacle
         return reach, hints
 
-    def _compare_weights(self, reach: Reach) -> dict[int, str]:
-        """Returns the names of the weights that the log need not hash, by id. Collective."""
-        if self.options.refreshed:
-            sampled = set(differences.offloaded(reach.weights, self.stream_device))
-            return {id(p): path for path, p in reach.weights.items() if path not in sampled}
-        outside = reach.weights_beside(self.runtime.settings.module)
-        self.own_weights.compare(self.weights.unused, outside)
-        if self.own_weights.obstacle:
-            reach.obstacle = self.own_weights.obstacle
-            self.hints = self.hints._replace(may_have_obstacle=True)
-        return self.own_weights.log_names
+    def _start_comparing_weights(self, reach: Reach) -> Callable[[], None]:
+        """Returns the rest of that work, which is collective. Helpers have just got the weights."""
+        if not self.options.refreshed:
+            outside = reach.weights_beside(self.runtime.settings.module)
+            return self.own_weights.start_comparison(self.weights.unused, outside)
+        sampled = set(differences.offloaded(reach.weights, self.stream_device))
+        names = {id(p): path for path, p in reach.weights.items() if path not in sampled}
+        self.own_weights.log_names = names
+        return lambda: None
 
     def _may_repeat_whole(self, offer: OfferTerms) -> bool:
         """Returns whether a checkpoint, or one rank's backward pass, may repeat the call."""
@@ -326,7 +329,7 @@ class Request:
         """Returns the log for a forward pass."""
         saved = [x for x in self.state.opaque().values() if type(x) is Tensor]
         earlier = earlier_tensors.EarlierTensors(self._listed_tensors, saved)
-        return OperandLog(self._log_names, earlier)
+        return OperandLog(self.own_weights.log_names, earlier)
 
     def diverting_draws(self) -> contextlib.AbstractContextManager[None]:
         """Surrounds the turns, and keeps this rank's random streams for its other threads."""
