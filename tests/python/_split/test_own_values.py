@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import functools
+import types
 
 import pytest
 import torch
@@ -17,7 +18,6 @@ from support.tiny_models import text, tiny
 from torch import nn
 
 import seqsync.torch
-from seqsync.torch._split.state.links import Links
 
 pytestmark = pytest.mark.slow
 thorough = pytest.mark.thorough
@@ -112,18 +112,55 @@ def values_in_no_attribute(job):
         return y * slotted.gain + slotted.table[: y.shape[1]] + weight[: y.shape[1]]
 
     net.first.register_forward_hook(with_default)
-    net.blocks[0].register_forward_hook(functools.partial(with_argument, table(job, negate_a_column)))
+    net.blocks[0].register_forward_hook(
+        functools.partial(with_argument, table(job, negate_a_column))
+    )
     net.blocks[1].register_forward_hook(with_closure)
     train(job, model)
 
 
+def objects_of_rank_0(job):
+    """Its first hook moves the others, and its own attributes lead to the model's modules."""
+
+    def scale(factor, _module, _args, y):
+        return y * factor
+
+    model = job.wrap()
+    (net,) = job.nets
+    if job.rank == 0:
+        net.first.register_forward_hook(lambda *_: None)
+        net.sampler = types.SimpleNamespace(blocks=net.blocks)
+    for factor in 0.5, 1.5:
+        net.first.register_forward_hook(
+            functools.partial(scale, torch.full((WIDTH,), factor).to(job.device))
+        )
+    train(job, model)
+
+
 SENT = changed_weights, changed_trainable_weights, sharpness_aware, values_in_no_attribute
+SENT += (objects_of_rank_0,)
 
 
 @pytest.mark.oldest
 def test_each_turn_gets_the_values_of_its_owner(launch):
     lines, _ = launch(compare, 2, cases("DDP", *SENT))[0]
     assert any("sends trainable weights such as blocks.1.qkv.weight" in x for x in lines)
+    assert not any("its own turns" in x for x in lines)
+
+
+def copied_from_the_host(job):
+    """No operator gets this weight itself."""
+
+    class Copying(WithTable):
+        def forward(self, x):
+            return Net.forward(self, x) + self.table.to(x.device)[: x.shape[1]]
+
+    model = job.wrap(Copying)
+    weight = job.nets[0].table
+    weight.data = weight.data.cpu()
+    train(job, model)
+    weight.data[1, 1] += 0.01 * job.rank
+    train(job, model)
 
 
 def on_gpus(folder, loops):
@@ -133,7 +170,7 @@ def on_gpus(folder, loops):
 
 @thorough
 def test_the_same_on_gpus(gpus, tmp_path):
-    gpus(on_gpus, tmp_path, SENT)
+    gpus(on_gpus, tmp_path, [*SENT, copied_from_the_host])
 
 
 # Refused values
@@ -165,10 +202,11 @@ class Offloaded(WithTable):
 
 
 def offloaded_table(job):
-    """The sample of an offloaded weight lacks this element."""
+    """After the first call, the ranks compare only a sample of it, which lacks this element."""
     model = job.wrap(Offloaded)
     weight = job.nets[0].table
     weight.data = weight.data.cpu()
+    yield model, error(model(job.batch()), 1)
     weight.data[1, 1] += 0.001 * job.rank
     yield model, error(model(job.batch()), 1)
 
@@ -317,19 +355,3 @@ def compare_all_lengths(loops):
 @thorough
 def test_ranks_that_choose_different_modules_get_the_plain_result(launch):
     launch(compare_all_lengths, [*map(Choosing, CHOICES), choices_beside_training])
-
-
-def test_a_path_that_only_a_hook_of_one_rank_has_is_no_difference():
-    class Group:
-        def objects(self, own):
-            return [own, ({"heads.0": 1, "heads.1": 2, "active.0": 1}, [])]
-
-    class Uses:
-        last_name = staticmethod(lambda path: None)
-
-    links = Links()
-    links.first = {7: "heads.0", 8: "heads.1"}
-    links.further = {"active.0": 7, "function hook.model": 8}
-    assert links.difference(Group(), Uses()) is None
-    links.further["active.0"] = 8
-    assert links.difference(Group(), Uses()).startswith("active.0 leads to another")

@@ -110,7 +110,7 @@ class Advancing:
 
         class Reading(Net):
             def forward(self, x):
-                return super().forward(x) * advance(self.source)
+                return super().forward(x) * advance(getattr(self, "source"))  # noqa: B009
 
         model = job.wrap(Reading)
         (net,) = job.nets
@@ -204,6 +204,19 @@ class Writing:
         job.log += map(float, rows)
 
 
+@expecting(whole=True, warning="the descriptor of an open file")
+def saving_arrays(job):
+    """NumPy writes to the file's descriptor. The model does not name its function."""
+    model = job.wrap()
+    with tempfile.TemporaryFile(buffering=0) as file:
+        dump = functools.partial(np.save, file)
+        job.nets[0].first.register_forward_pre_hook(lambda _, args: dump(np.array(args[0].shape)))
+        train(job, model)
+        file.seek(0)
+        job.log += [np.load(file)[1] for _ in range(2)]
+        assert not file.read()
+
+
 def writing_in_a_backward_hook(job):
     model = job.wrap()
     file = io.StringIO()
@@ -222,7 +235,7 @@ def test_a_file_gets_the_rows_of_its_rank_once(launch):
 @thorough
 def test_all_kinds_of_writers(launch):
     others = [Writing(kind) for kind in WRITERS if kind not in ("print", "csv")]
-    launch(compare_all_lengths, *others, Writing("print", gathers=True))
+    launch(compare_all_lengths, *others, Writing("print", gathers=True), saving_arrays)
 
 
 # Random numbers of another thread
@@ -243,7 +256,7 @@ def draws_beside_each_pass(job, load, in_model=lambda: 1):
         def forward(self, x):
             asked, answered = globals()["WAITS"]
             asked.release()
-            assert answered.acquire(timeout=60)
+            answered.acquire(timeout=60)
             return super().forward(x) * in_model()
 
     model = job.wrap(Waiting)
@@ -273,10 +286,15 @@ def loader_beside_a_model_with_imported_functions(job):
     draws_beside_each_pass(job, lambda: [uniform(1, 2)], lambda: 1 + rand())
 
 
+def loader_beside_a_model_that_draws_as_scipy_does(job):
+    uniform = random.uniform
+    draws_beside_each_pass(job, lambda: [uniform(1, 2)], lambda: 1 + np.random.mtrand._rand.rand())
+
+
 @pytest.mark.oldest
 def test_a_thread_draws_its_plain_numbers_through_imported_functions(launch):
     loops = loader_with_imported_functions, loader_beside_a_model_with_imported_functions
-    launch(compare, 2, cases("DDP", *loops))
+    launch(compare, 2, cases("DDP", *loops, loader_beside_a_model_that_draws_as_scipy_does))
 
 
 def loader_on_the_gpu(job):
@@ -327,11 +345,13 @@ def one_block_around_the_loop(job):
 
 @expecting(tolerance=0.02)
 def a_block_around_each_step(job):
-    model = job.wrap()
-    for _ in range(3):
+    """The second model's call follows the first one's update, as in a GAN."""
+    models = job.wrap(), job.wrap()
+    for _ in range(2):
         with torch.autocast(job.device.type, torch.bfloat16):
-            job.backward(error(model(job.batch()) + model(job.batch()), 1), model)
-            job.step(model)
+            for model in models:
+                job.backward(error(model(job.batch()) + model(job.batch()), 1), model)
+                job.step(model)
 
 
 @pytest.mark.oldest

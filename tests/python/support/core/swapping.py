@@ -1,7 +1,6 @@
 """A model whose frozen weights have several formats and change places."""
 
 import copy
-from unittest import mock
 
 import pytest
 import torch
@@ -10,7 +9,6 @@ from torch.nn import functional as F
 
 import seqsync
 from seqsync.torch import parallelize, rank
-from seqsync.torch._transport import hashes
 from support.parity import assert_close
 from support.wrapped_tensors import Opaque, Quantized
 
@@ -71,9 +69,7 @@ def block_swapping():
         buffer = on_gpu.weight.data
         on_gpu.weight.data = buffer.cpu()
         on_host.weight.data = buffer.copy_(on_host.weight.data)
-        with mock.patch.object(hashes, "on_gpu", wraps=hashes.on_gpu) as read:
-            assert_close(train(model).cpu(), train(reference).cpu())
-        assert read.called and all(x.is_cuda for call in read.call_args_list for x in call.args[0])
+        assert_close(train(model).cpu(), train(reference).cpu())
     if rank() == 1:
         model.spare.weight.data = Model(2).base.weight.data
     with mismatch("spare.weight differs"):

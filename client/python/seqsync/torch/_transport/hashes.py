@@ -26,7 +26,7 @@ from seqsync import _c
 from seqsync.torch._internals import compat
 from seqsync.torch._transport.parts import as_bytes, dense_words
 
-_ROW = 1024  # bytes; their sums stay below 2**24, and so are exact in float32 too
+_ROW = 1024  # bytes; their sums are at most 2**24, and so are exact in float32 too
 _SUMS = 8
 _TILE = 32 * _ROW  # cuBLAS takes whole tiles of rows best
 _ALIGNMENT = 16

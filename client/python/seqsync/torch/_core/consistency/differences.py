@@ -3,7 +3,7 @@
 Usually the ranks agree bit for bit, and one number from each shows that:
 
     digest(weights, device)             # a hash of all their bytes
-    compare(group, weights, device)     # names those whose hashes differ
+    compare(group, weights, device, []) # names those whose hashes differ
     differences(group, weights, device) # leaves out those whose elements differ only by rounding
 
 Floats of 16 bits or more may differ by rounding. All other data, such as float8 or packed integers,
@@ -11,8 +11,9 @@ may not.
 
 Note [Offloaded weights]
 Block swapping keeps gigabytes of frozen weights in host memory, which would take seconds to read
-for each call. So the ranks compare only a sample of those, which shows another set of weights. The
-log of operands hashes such a weight when an operator gets it, by which time it is on the GPU.
+for each call. The log of operands hashes such a weight when an operator gets it, on the GPU. So the
+ranks compare only a sample of it before the call, which shows another set of weights. They read all
+of a weight that no operator has got yet, since the model may use a copy of it.
 """
 
 from __future__ import annotations
@@ -113,16 +114,17 @@ def compare(
     group: Group,
     weights: Named,
     device: torch.device,
+    sampled: Sequence[str],
     started: Callable[[], int] | None = None,
     settle: Callable[[], None] = lambda: None,
 ) -> HashedWeights:
     """Compares the bits of `weights`. Usually that takes one message. Collective.
 
     Args:
-        started: The result of `start_digest`, in which the offloaded weights are sampled.
+        sampled: Names the weights of which a sample suffices.
+        started: The result of `start_digest` for the same arguments.
         settle: Lets a block swapper finish, whose memory holds another block until then.
     """
-    sampled = offloaded(weights, device)
     started = started or start_digest(weights, device, set(sampled))
     own = list(weights), sampled, started()
     if not group.compare(weights=own):
@@ -147,12 +149,14 @@ def differing_names(tables: Sequence[Mapping[str, object]]) -> list[str]:
     return [name for name in common if any(other[name] != first[name] for other in others)]
 
 
-def differences(group: Group, weights: Named, device: torch.device) -> list[WeightDifference]:
+def differences(
+    group: Group, weights: Named, device: torch.device, sampled: Sequence[str] = ()
+) -> list[WeightDifference]:
     """Returns the weights in which an element differs by more than rounding. Collective."""
     if group.size == 1:
         return []
     found = []
-    for name in compare(group, weights, device).differing:
+    for name in compare(group, weights, device, sampled).differing:
         excess = _excess(group, parts_of(weights[name]), device)
         if (excess > 1).any():
             found.append(_difference(group, name, weights[name], excess))

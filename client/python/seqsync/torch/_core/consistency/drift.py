@@ -12,6 +12,7 @@ comparison. If that is alike on all ranks, and only their random states differ, 
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -49,7 +50,9 @@ class Drift:
         """Raises on every rank if a weight differs by more than rounding. Collective."""
         if group.size == 1:
             return
-        found = differences.lasting(group, lambda: differences.differences(group, weights, device))
+        sampled = differences.offloaded(weights, device)  # Each call compares those too.
+        find = functools.partial(differences.differences, group, weights, device, sampled)
+        found = differences.lasting(group, find)
         if found:
             name = found[0].name
             is_slight = all(_is_slight(weights[each.name], each.excess) for each in found)

@@ -68,6 +68,7 @@ class Weights:
     def __init__(self) -> None:
         self.shapes: dict[str, tuple[int, ...]] = {}
         self.log_names: dict[int, str] = {}  # see the function of that name
+        self.operands: Container[int] = ()  # the ids of those in the latest log of operands
         self._hashed: set[str] = set()  # the names of the frozen ones that the ranks have read
         self._accepted: list[int] = []  # digests that have differed only by rounding
 
@@ -85,6 +86,11 @@ class Weights:
         self.shapes = {name: tuple(x.shape) for name, x in weights.items()}
         for x in weights.values():
             replicas.mark_equal(x)
+
+    def to_sample(self, weights: Named, device: torch.device) -> list[str]:
+        """See Note [Offloaded weights] in differences.py."""
+        offloaded = differences.offloaded(weights, device)
+        return [name for name in offloaded if id(weights[name]) in self.operands]
 
     def forget_comparisons(self) -> None:
         """For a group with other members."""
@@ -112,7 +118,7 @@ class Weights:
         trainable = [name for name, x in weights.items() if x.requires_grad]
         frozen = {name: x for name, x in weights.items() if not (x.requires_grad or name in new)}
         frozen = {} if are_equal else frozen
-        sampled = differences.offloaded(frozen, device)
+        sampled = self.to_sample(frozen, device)
         digest = differences.digest(frozen, device, set(sampled))
 
         own = list(new), trainable, list(frozen), sampled, digest
@@ -124,7 +130,7 @@ class Weights:
         elif checksums != self._accepted:
             replicas.check_trainable(group, weights)
             _check_equally_new(group, new)
-            self._hashed = _check_frozen(group, frozen, device)
+            self._hashed = _check_frozen(group, frozen, device, sampled)
             self._accepted = checksums
         self.log_names = {} if are_equal else log_names(module, frozen, self._hashed)
         return set(differing)
@@ -163,9 +169,11 @@ def _check_equally_new(group: Group, new: Named) -> None:
             )
 
 
-def _check_frozen(group: Group, frozen: Named, device: torch.device) -> set[str]:
+def _check_frozen(
+    group: Group, frozen: Named, device: torch.device, sampled: list[str]
+) -> set[str]:
     """Bears differences of rounding. Returns the names of the weights that it has read."""
-    comparison = differences.compare(group, frozen, device)
+    comparison = differences.compare(group, frozen, device, sampled)
     suspects = {name: frozen[name] for name in comparison.differing}
     if found := differences.lasting(
         group, lambda: differences.differences(group, suspects, device)

@@ -58,6 +58,7 @@ class CallChecks:
         whole = list(map(full_tensor, whole))
         # Any other output may differ, as a time does. Each rank then has one process's value.
         self._forward = self._ended(self._log, [x for x in whole if x.requires_grad])
+        self._call.runtime.weights.operands = self._log.weights
         self._is_forward_due = True
         trains = any(x.requires_grad for x in outputs)
         if trains:

@@ -14,9 +14,12 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from seqsync._patching import patched
+from seqsync.errors import UnsupportedError
 from seqsync.torch._sharded.call import running
 
 Write = Callable[[], object]
+
+AROUND_WRITE = "fileno", "tell", "seek", "truncate"  # NumPy and zipfile use these.
 
 
 class Writer(NamedTuple):
@@ -40,9 +43,17 @@ def diverted(
         take(file, functools.partial(original, data, *args, **kwargs))
         return len(data) if isinstance(data, str | bytes) else None
 
+    def refuse(_file: Any, original: Any, *args: Any) -> Any:
+        if not (is_on and running.turn):
+            return original(*args)
+        cause = "a library uses the position or the descriptor of an open file"
+        running.turn.stop(cause)
+        raise UnsupportedError(f"{cause} inside the model's call; write that file after the call")
+
     with contextlib.ExitStack() as stack:
         for file, method in writers:
-            diverting = functools.partial(write, file, getattr(file, method))
+            replacement = refuse if method in AROUND_WRITE else write
+            diverting = functools.partial(replacement, file, getattr(file, method))
             stack.enter_context(patched(file, method, diverting))
         try:
             yield

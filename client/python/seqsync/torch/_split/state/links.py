@@ -26,15 +26,16 @@ class Links:
     def difference(self, group: Group, uses: Uses) -> str | None:
         """Says where the ranks reach different modules or weights, if they do. Collective.
 
-        One rank may have further paths, as through a hook that logs. Those count only if they are
-        attributes that the call names.
+        One rank may have further paths, as through its own average of the model. Those count only
+        in attributes that the call names, of modules that all ranks have.
         """
         keys = {path: key for key, path in self.first.items()} | self.further
-        attributes = [x for x in self.further if not x.startswith("function")]
-        named = [x for x in attributes if uses.last_name(x) and uses.has_path(x)]
+        named = {x: uses.owner(x) for x in self.further if uses.last_name(x) and uses.has_path(x)}
         all_keys, all_named = zip(*group.objects((keys, named)), strict=True)
         common = set.intersection(*map(set, all_keys))
-        differing = set().union(*all_named) - common
+        modules = {x.lstrip(".") for x in common}
+        differing = {x for each in all_named for x, owner in each.items() if owner in modules}
+        differing -= common
 
         # On each rank, the same paths must lead to one object.
         first, *others = (_synonyms(each, sorted(common)) for each in all_keys)

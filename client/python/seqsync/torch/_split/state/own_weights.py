@@ -61,10 +61,11 @@ class OwnWeights:
         module, device = self._runtime.settings.module, self._device
         named = weights.of_module(module, self._runtime.parameters.by_name())
         used = {name: x for name, x in named.items() if id(x) not in unused} | dict(outside)
-        started = differences.start_digest(used, device, set(differences.offloaded(used, device)))
+        sampled = self._runtime.weights.to_sample(used, device)
+        started = differences.start_digest(used, device, set(sampled))
 
         def finish() -> None:
-            found = differences.compare(self._group, used, device, started, self._settle)
+            found = differences.compare(self._group, used, device, sampled, started, self._settle)
             self.log_names = weights.log_names(module, named | used, found.hashed)
             if found.differing:
                 self._plan_lending({name: used[name] for name in found.differing}, outside)

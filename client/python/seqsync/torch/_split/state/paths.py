@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections import deque
+import functools
+import types
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -24,6 +26,24 @@ def shown(path: str) -> str:
 
 def is_parent(path: str, others: Iterable[str]) -> bool:
     return any(x.startswith(f"{path}.") for x in others)
+
+
+def named_hooks(hooks: list[Any]) -> Iterator[tuple[str, Any]]:
+    """Names the hooks of one table by their code, since one rank may have a further hook."""
+    names = list(map(_name_of_code, hooks))
+    totals = Counter(names)
+    seen: Counter[str] = Counter()
+    for name, hook in zip(names, hooks, strict=True):
+        seen[name] += 1
+        yield f"{name} ({seen[name]} of {totals[name]})", hook
+
+
+def _name_of_code(x: Any) -> str:
+    while type(x) in (functools.partial, types.MethodType):
+        x = x.func if type(x) is functools.partial else x.__func__
+    if type(x) is types.FunctionType:
+        return f"{x.__code__.co_name} in line {x.__code__.co_firstlineno}"
+    return type(x).__name__
 
 
 def mutables_in(path: str, x: Any) -> Iterator[tuple[str, Any]]:

@@ -64,6 +64,7 @@ from seqsync.torch._split.state.paths import (
     is_parent,
     items_of,
     mutables_in,
+    named_hooks,
     shown,
 )
 from seqsync.torch._split.state.thread_uses import ThreadUses, id_of_table
@@ -100,6 +101,7 @@ _WEAK_REFERENCES = frozenset([weakref.ref, weakref.WeakMethod, *weakref.ProxyTyp
 _NAMED_FUNCTIONS = types.FunctionType, types.BuiltinFunctionType
 _QUEUE_METHODS = "put", "put_nowait", "get_nowait", "qsize"
 _UNNAMED_METHODS = {"__call__", "__next__", "__enter__", "__exit__", "__iadd__", "__setitem__"}
+_KNOWN_LIBRARIES = _packages.UNWATCHED_GLOBALS | sys.stdlib_module_names | {"einops"}
 _MACHINES = concurrent.futures.Executor, threading.Thread, torch.Stream, torch.cuda.Stream
 
 
@@ -155,6 +157,7 @@ class Reach:
         self._seen_modules: set[int] = set()  # the ids of their attributes
         self._module_classes: set[type] = set()
         self.uses = Uses(self._module_classes)
+        self._libraries: set[str] = set()  # the names of the Python modules that are not entered
         self._unsaved: list[tuple[str, object]] = []  # files, iterators and the like, by path
         self._lone_weights: dict[str, Tensor] = {}  # that belong to no module, by path
         self._of_libraries: set[str] = set()  # the paths of tables that only their code names
@@ -347,6 +350,12 @@ class Reach:
         """Returns whether the script's code that was found names one of these `attributes`."""
         return not self._names.isdisjoint(attributes)
 
+    def has_unknown_library(self) -> bool:
+        """Returns whether the code names a library that the search skips, such as SciPy."""
+        homes = {str(getattr(x, "__module__", "")) for _, x in self.visited} | self._libraries
+        others = (x for x in homes if _packages.package_of(x) not in _KNOWN_LIBRARIES)
+        return any(x in sys.modules and not self._is_of_script(x) for x in others)
+
     def may_call(self, functions: Set[str]) -> bool:
         """Returns whether a call of the script's code, or any module's `forward`, names one."""
         forwards = (script_code.names_in_forward(kind) for kind in self._module_classes)
@@ -441,7 +450,7 @@ class Reach:
                 if hooks := attributes.get(name):  # their keys differ between the ranks
                     self.objects[f"{path}.{name}"] = hooks
                     self.hook_counts[f"{path}.{name}"] = len(hooks)
-                    self._push(f"{path}.{name}", enumerate(list(hooks.values())), 0)
+                    self._push(f"{path}.{name}", named_hooks(list(hooks.values())), 0)
                     if self._is_for_helpers:
                         self._note_fixed_outlets("a hook", list(hooks.values()))
                 elif hooks is not None and name.endswith("hooks"):
@@ -565,6 +574,8 @@ class Reach:
         elif kind is types.ModuleType:
             if self._is_of_script(x.__name__):
                 self._restricted(x.__name__, x)
+            else:
+                self._libraries.add(x.__name__)
         elif kind is threading.local or objects.has_only_attributes(kind):
             self._add_object(path, x, depth)
         elif objects.may_hold_state(kind):

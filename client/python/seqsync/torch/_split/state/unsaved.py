@@ -18,12 +18,12 @@ from typing import Any
 
 from seqsync import _packages
 from seqsync.torch._split.sending import objects
-from seqsync.torch._split.sending.files import Writer
+from seqsync.torch._split.sending.files import AROUND_WRITE, Writer
 
 # Code that names one of these depends on the contents of a file, or goes around its `write`.
 _READING = frozenset(
     "read read1 readinto readline readlines getvalue getbuffer seek tell truncate fileno buffer "
-    "raw tofile close".split()
+    "raw tofile save savez savez_compressed close".split()
 )
 _FILE_WRAPPERS = "tempfile", "codecs"
 
@@ -62,7 +62,7 @@ def writers_of(file: Any) -> list[Writer]:
         return []
     if _is_of_tensorboard(type(file)):
         return [Writer(x, "add_event") for x in (file.all_writers or {}).values()]
-    return [] if file.closed else [Writer(file, "write"), Writer(file, "writelines")]
+    return [] if file.closed else [Writer(file, x) for x in ("write", "writelines", *AROUND_WRITE)]
 
 
 def cannot_be_saved(x: Any) -> bool:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import functools
 import types
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from torch import nn
 
@@ -45,10 +45,17 @@ class Uses:
 
     def last_name(self, path: str) -> object:
         """Returns None if no attribute or variable leads to `path`, as for a hook."""
+        return self._names.get(self._up_to_last_name(path))
+
+    def owner(self, path: str) -> str:
+        """Returns the path of the object that has the attribute `last_name`."""
+        return self._up_to_last_name(path).rpartition(".")[0]
+
+    def _up_to_last_name(self, path: str) -> str:
         path = path.lstrip(".")
         while path and path not in self._names:
             path = path.rpartition(".")[0]
-        return self._names.get(path)
+        return path
 
     @functools.cached_property
     def named(self) -> set[object]:
@@ -60,7 +67,17 @@ class Uses:
             for function in called:
                 names = script_code.names_in(function.__code__)
                 named |= names.attributes | names.variables
+                named.update(_strings_in(function.__code__))
         return named
+
+
+def _strings_in(code: types.CodeType) -> Iterator[str]:
+    """Yields its constants, with which `getattr` may name an attribute."""
+    for x in code.co_consts:
+        if isinstance(x, types.CodeType):
+            yield from _strings_in(x)
+        else:
+            yield from (y for y in (x if type(x) is tuple else [x]) if type(y) is str)
 
 
 def _runs(names: set[object]) -> bool:

@@ -8,7 +8,7 @@
 PyTorch keeps the cast of each weight until the outermost block ends. So this script computes with
 the first step's weights for ever, which is its mistake. A turn cannot do likewise: each pass needs
 casts in a graph of its own, and clears the cache. So the cache is filled again before the update,
-and the block's later calls run whole, with a warning.
+and later calls with those weights run whole, with a warning. If the old casts are gone, it raises.
 
 PyTorch does not show its cache. So a tiny tensor is cast too, and then changed. As long as a
 product still has its old value, the script's block has not ended.
@@ -39,7 +39,8 @@ class _Block:
     def __init__(self) -> None:
         self.marker = _new_marker()
         self.has_turn = False
-        self.is_outdated = False  # A weight in the cache has been updated.
+        self.outdated: set[int] = set()  # the ids of the weights that have been updated
+        self.lost: set[int] = set()  # of those, the ones whose old casts a turn has cleared
         self.writes: dict[int, int] = {}  # to each weight, by its id, at its first call
 
 
@@ -88,26 +89,30 @@ def _cached(weights: Iterable[Tensor]) -> list[Tensor]:
 
 
 def is_outdated(module: nn.Module) -> bool:
-    """Precedes a call of `module`, and returns whether a turn would clear outdated casts."""
-    trains = torch.is_grad_enabled() and _is_caching()
-    if not (trains or (_blocks and _blocks[0].is_outdated)):
+    """Precedes a call of `module`, and returns whether the plain run uses outdated casts in it."""
+    trains = torch.is_grad_enabled()
+    if not ((trains or (_blocks and _blocks[0].outdated)) and _is_caching()):
         return False
     block = _open_block()
-    if block is None and trains:
+    if block is None and not trains:
+        return False
+    if block is None:
         _blocks.append(block := _Block())
-    if block is None or block.is_outdated:
-        return block is not None
 
     # The script may update its weights without an optimizer.
     weights = {id(p): p for p in tree.parameters(module) if p.requires_grad}
     writes = compat.write_counts(weights)
-    updated = [weights[key] for key, n in writes.items() if n != block.writes.get(key, n)]
+    unseen = {key for key, n in writes.items() if n != block.writes.get(key, n)} - block.outdated
     block.writes |= writes
-    if updated and _cached(updated):
-        if block.has_turn:
-            raise UnsupportedError(f"{source_line()}: {Why(Reason.OUTDATED_CASTS)}")
-        block.is_outdated = True
-    return block.is_outdated
+    block.outdated |= unseen
+    block.lost |= unseen if block.has_turn else set()
+
+    updated = weights.keys() & block.outdated
+    if not updated or (compat.uses_compile() and not block.has_turn):  # A turn shows its casts.
+        return False
+    outdated = _cached(weights[key] for key in updated)
+    _check_not_lost(block, outdated)
+    return bool(outdated)
 
 
 def before_step(weights: Iterable[Tensor]) -> None:
@@ -116,9 +121,15 @@ def before_step(weights: Iterable[Tensor]) -> None:
     if block is None:
         return
     updated = [p for p in _cached(weights) if p.grad is not None]
-    block.is_outdated |= bool(updated)
+    _check_not_lost(block, [p for p in updated if p.ndim > 1])  # as of a head beside the model
+    block.outdated.update(map(id, updated))
     for p in updated if block.has_turn else ():
         _product(p, p.device.type, columns=0)
+
+
+def _check_not_lost(block: _Block, weights: list[Tensor]) -> None:
+    if not block.lost.isdisjoint(map(id, weights)):
+        raise UnsupportedError(f"{source_line()}: {Why(Reason.OUTDATED_CASTS)}")
 
 
 def note_casts(module: nn.Module, outputs: list[Tensor]) -> None:
@@ -139,4 +150,5 @@ def during_turns() -> Iterator[None]:
     finally:
         if is_open and _blocks:
             _blocks[0].has_turn = True
+            _blocks[0].lost |= _blocks[0].outdated
             _blocks[0].marker = _new_marker()

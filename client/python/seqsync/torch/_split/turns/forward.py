@@ -288,6 +288,8 @@ class ForwardPass:
                 request.weights.unused |= request.state.weights.keep_only(log.weights)
 
         turn.log = log
+        if turn.is_split:
+            request.runtime.weights.operands = log.weights
         model.has_large_attributes |= results.has_large_attributes
         model.has_tensor_hooks |= log.has_tensor_hooks
         model.has_functions |= log.has_functions

@@ -9,7 +9,7 @@ So for that time, either the loader or the turn gets a copy of this rank's gener
     PyTorch             The loader gets it, since all its draws pass through a few operators.
     `random`, NumPy     The turn gets it, since nothing shows the loader's use of a function from
                         `from random import random`. If the model has such a function itself, or
-                        may be compiled with one, the loader gets the copy here too.
+                        may use one unseen, the loader gets the copy here too.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ import torch
 
 from seqsync import _patches
 from seqsync._patching import patched
-from seqsync.torch._core import streams
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 from seqsync.torch._split.state import other_threads
@@ -131,8 +130,12 @@ def _digest(state: Any) -> int:
 
 def needed_by(reach: Reach) -> set[int]:
     """Returns the ids of the hidden generators for which a model cannot take a copy."""
-    if reach.names & {"random"} and compat.uses_compile():  # Dynamo knows only the originals.
-        return set(map(id, streams.hidden_generators()))
+    python, numpy = (id(x.generator) for x in _of_modules())
+    if "random" in reach.names and compat.uses_compile():  # Dynamo knows only the originals.
+        return {python, numpy}
+    # SciPy and scikit-learn keep NumPy's generator itself.
+    if reach.names_any("rvs", "mtrand") or reach.has_unknown_library():
+        return reach.global_generators | {numpy}
     return reach.global_generators
 
 
