@@ -44,6 +44,7 @@ datasets            -       -            -      -          x        x        -  
 tokenizers          -       -            -      -          x        x        -     -        -
 wandb               -       -            -      -          x        x        -     -        -
 tqdm                x       -            -      -          x        x        -     -        -
+loguru              -       -            -      -          x        x        -     -        -
 contextlib          x       -            -      -          -        -        -     -        x
 threading           x       -            -      -          -        -        -     -        -
 einops              x       -            -      -          -        -        -     -        -

@@ -143,6 +143,14 @@ def to_logger(file):
     return logger.warning
 
 
+def to_loguru(file):
+    from loguru import logger
+
+    logger.remove()
+    logger.add(file.name, format="{message}", rotation="1 MB")
+    return logger.info
+
+
 def with_wrapper(file):
     wrapper = tempfile.NamedTemporaryFile("w", buffering=1)
     PROBES["path"] = Path(wrapper.name)
@@ -162,6 +170,7 @@ WRITERS = {
     "print": lambda file: lambda row: print(row, file=file, flush=True),
     "lines": lambda file: lambda row: file.writelines(f"{x}\n" for x in [row]),
     "logger": to_logger,
+    "loguru": to_loguru,
     "wrapper": with_wrapper,
     "csv": lambda file: lambda row, writer=csv.writer(file): writer.writerow([row]),  # noqa: B008
     "method": lambda file: lambda row, write=file.write: write(f"{row}\n"),

@@ -417,7 +417,7 @@ class Beginning:
         else:
             is_found = model.meetings.on_any_rank(Meeting.CALL, 0, reason is not None)
         if is_found:
-            reason = reason or "on another rank, it reaches a queue or a variable of a thread"
+            reason = reason or "on another rank, it reaches an object that no turn can put back"
             raise ObstacleError(Reason.UNSUPPORTED, reason)
 
 

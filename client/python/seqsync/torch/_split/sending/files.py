@@ -46,13 +46,15 @@ def diverted(
     def refuse(_file: Any, original: Any, *args: Any) -> Any:
         if not (is_on and running.turn):
             return original(*args)
-        cause = "a library uses the position or the descriptor of an open file"
+        cause = "it closes a file, or uses the position or the descriptor of an open file"
         running.turn.stop(cause)
-        raise UnsupportedError(f"{cause} inside the model's call; write that file after the call")
+        raise UnsupportedError(
+            f"the model cannot take turns, since {cause}; do that after its call"
+        )
 
     with contextlib.ExitStack() as stack:
         for file, method in writers:
-            replacement = refuse if method in AROUND_WRITE else write
+            replacement = refuse if method in (*AROUND_WRITE, "close") else write
             diverting = functools.partial(replacement, file, getattr(file, method))
             stack.enter_context(patched(file, method, diverting))
         try:

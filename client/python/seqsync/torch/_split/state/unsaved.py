@@ -20,11 +20,9 @@ from seqsync import _packages
 from seqsync.torch._split.sending import objects
 from seqsync.torch._split.sending.files import AROUND_WRITE, Writer
 
-# Code that names one of these depends on the contents of a file, or goes around its `write`.
-_READING = frozenset(
-    "read read1 readinto readline readlines getvalue getbuffer seek tell truncate fileno buffer "
-    "raw tofile save savez savez_compressed close".split()
-)
+_READING = frozenset("read read1 readinto readline readlines getvalue getbuffer".split())
+# Code that names one of these may depend on the position in a file, or go around its `write`.
+_BYPASSING = frozenset([*AROUND_WRITE, *"buffer raw tofile save savez savez_compressed".split()])
 _FILE_WRAPPERS = "tempfile", "codecs"
 
 
@@ -53,7 +51,8 @@ def is_only_written(file: Any, names: Set[object]) -> bool:
     """Returns whether code with these `names` can do nothing else with `file`."""
     if _is_of_tensorboard(type(file)) or is_standard_stream(file) or file.closed:
         return True
-    return file.writable() and _READING.isdisjoint(names)
+    may_be_read = file.readable() and not _READING.isdisjoint(names)
+    return file.writable() and not may_be_read and _BYPASSING.isdisjoint(names)
 
 
 def writers_of(file: Any) -> list[Writer]:
@@ -62,7 +61,8 @@ def writers_of(file: Any) -> list[Writer]:
         return []
     if _is_of_tensorboard(type(file)):
         return [Writer(x, "add_event") for x in (file.all_writers or {}).values()]
-    return [] if file.closed else [Writer(file, x) for x in ("write", "writelines", *AROUND_WRITE)]
+    methods = "write", "writelines", "close", *AROUND_WRITE
+    return [] if file.closed else [Writer(file, name) for name in methods]
 
 
 def cannot_be_saved(x: Any) -> bool:

@@ -70,10 +70,16 @@ def _handle(original: Any, logger: logging.Logger, record: logging.LogRecord) ->
             record.getMessage()
 
 
+def _emit(original: Any, /, *args: Any, **kwargs: Any) -> None:
+    """Drops a record of loguru, which has formatted its text already."""
+    if not running.turn:
+        original(*args, **kwargs)
+
+
 @contextlib.contextmanager
 def muted(writers: Iterable[files.Writer]) -> Iterator[None]:
     """Surrounds a pass whose text another pass prints."""
-    with _patches.log_records.wrapped(_handle), files.diverted(writers):
+    with _patches.log_records.wrapped(_handle, _emit), files.diverted(writers):
         original = sys.stdout
         stream = _Muted(original)
         if original is not None:
