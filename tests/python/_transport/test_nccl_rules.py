@@ -15,6 +15,7 @@ from torch import nn
 from seqsync import _session
 from seqsync._launching import rendezvous
 from seqsync.torch import Context, rank
+from seqsync.torch._internals import compat
 from seqsync.torch._transport import communicator, watch
 
 SECONDS = 20
@@ -97,6 +98,22 @@ def exiting_alone(folder):
 @pytest.mark.oldest
 def test_no_exit_waits_for_a_rank_that_does_not_close(gpus, tmp_path):
     gpus(exiting_alone, tmp_path)
+
+
+def text_of_a_freed_backend(folder):
+    device = torch.device("cuda", torch.cuda.current_device())
+    backend = compat.nccl_group(store_in(folder), 0, 1, timedelta(seconds=SECONDS), device)
+    backend.allreduce([torch.ones(1, device=device)]).wait()
+    torch.cuda.synchronize()
+    with open(folder / "log", "w") as log:
+        os.dup2(log.fileno(), 2)
+    compat.abort(backend)
+    del backend
+    return (folder / "log").read_text()
+
+
+def test_pytorch_sees_no_leak_at_the_exit(gpus, tmp_path):
+    assert gpus(text_of_a_freed_backend, tmp_path, workers=1) == [""]
 
 
 def exiting_before_a_slow_gpu(folder):

@@ -43,6 +43,7 @@ NOT_OF_PYTORCH = {
     *"_local_mapping _memory_efficient_attention _memory_efficient_attention_forward".split(),
     *("_gradient_checkpointing_func", "_preprocess_mask_arguments"),  # of transformers
     *("_model_registry", "_tracking_service"),  # of MLflow
+    "_handler",  # of loguru
     "_seqsync_fsdp1",
     *(part for name in SOURCES for part in name.split(".")),
 }
