@@ -148,8 +148,7 @@ def test_a_link_is_measured_once_and_gives_the_bits_of_the_set_speed(tmp_path_fa
             pipes.append(fork(stack, _rank_main, environment, on_a_host, [host])[1])
         for pipe in pipes:
             assert pipe.poll(DEADLINE_SECONDS)
-            succeeded, lines = pipe.recv()
-            assert succeeded, lines
+            lines = pipe.recv().unwrap()
             assert lines[0] == lines[1] and "10 Mbit/s between nodes (measured" in lines[0]
             assert "(from Speeds(bandwidth=1.25e+06))" in lines[2]
 
