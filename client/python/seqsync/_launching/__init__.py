@@ -11,6 +11,8 @@ Every session comes here through `launch.py`:
 `same_variable.py` checks, in such a store, that SEQSYNC_SPLIT has reached all ranks.
 `attempt.py` keeps the keys of a restarted job apart from the earlier ones.
 
+Under SEQSYNC_SPLIT=single, `gpus.py` finds the allowed GPUs, and `helpers.py` starts the helpers.
+
 `seqsync-run`, the launcher of elastic jobs in `seqsync/run.py`, also uses these:
 
     run_options.py  its flags

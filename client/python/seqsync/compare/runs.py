@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from seqsync import _option_variables
+from seqsync._launching import gpus
 from seqsync.compare import _processes, files, records
 from seqsync.compare._guard import limits, reads
 from seqsync.compare._guard.copies import Copies
@@ -20,7 +21,6 @@ from seqsync.compare._guard.guard import Created, Guard, Refusal
 from seqsync.compare._guard.saves import SaveWatch, written_mebibytes
 from seqsync.compare.probe import GUARD_VARIABLE, SINGLE_VARIABLE, TRACKERS_VARIABLE, trackers
 from seqsync.compare.records import ProbeRequest, RankRecord, TensorsOfUpdate, Update, Variant
-from seqsync.integrations.split import single
 
 FILE_LIST = "files.txt"  # in the folder of the runs
 TRACEBACK = "Traceback (most recent call last)"
@@ -307,7 +307,7 @@ def _steps_of(ranks: dict[int, RankRecord]) -> int:
 
 def _environment(request: ProbeRequest, split: int | str | None) -> dict[str, str]:
     environment = {"PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1", **os.environ}
-    single.show_all_gpus(environment)  # An exported SEQSYNC_SPLIT has confined this process too.
+    gpus.show_all(environment)  # An exported SEQSYNC_SPLIT has confined this process too.
     environment[records.REQUEST_VARIABLE] = request.encoded()
     if request.variant.precision:  # TorchScript would keep its types.
         environment["PYTORCH_JIT"] = "0"

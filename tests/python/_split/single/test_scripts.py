@@ -132,13 +132,6 @@ def test_quantized_weights_and_an_8_bit_optimizer(place, machine):
     assert routes(cases) == dict(zip(names, [(4, 0, []), (2, 0, []), (4, 0, [])], strict=True))
 
 
-def test_the_script_sees_one_gpu(place):
-    body = "print(os.environ['CUDA_VISIBLE_DEVICES'])"
-    variables = variables_for(place, CPUS, "single") | {"CUDA_VISIBLE_DEVICES": "5,2"}
-    output, _ = finish(place.python(body, **variables))
-    assert output == "5\n"
-
-
 @pytest.mark.thorough
 def test_without_a_gpu_the_log_says_so(place):
     body = "from torch import nn; nn.Sequential(nn.Linear(2, 2))"

@@ -13,7 +13,8 @@ from typing import NamedTuple
 
 import torch
 
-from seqsync._launching.helpers import VISIBLE, Channel, Greeting
+from seqsync._launching.gpus import VISIBLE
+from seqsync._launching.helpers import Channel, Greeting
 from seqsync._launching.local_store import LocalStore
 from seqsync.errors import Error
 from seqsync.torch._core import streams

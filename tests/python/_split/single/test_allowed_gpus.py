@@ -1,0 +1,94 @@
+"""Under SEQSYNC_SPLIT=single, helpers take only the GPUs that the user has allowed."""
+
+import pytest
+import real_gpu
+from support.processes import finish
+
+from seqsync._launching import gpus
+
+from .running import CPUS, GPUS, variables_for
+
+
+@pytest.mark.parametrize(
+    ("text", "names"),
+    [
+        (None, "0 1 2 3"),
+        ("", ""),
+        ("-1", ""),
+        ("0,-1,2", "0"),
+        ("0,1,", "0 1"),
+        ("0,,1", "0"),
+        ("3, 01", "3 1"),
+        ("1,4,2", "1"),
+        ("1,none,2", "1"),
+        ("GPU-8932f937,GPU-71,x", "GPU-8932f937 GPU-71"),
+    ],
+)
+def test_a_list_ends_where_cuda_ends_it(text, names):
+    assert gpus.names_in(text, 4) == names.split()
+
+
+def run_with_list(place, machine, body, given):
+    variables = variables_for(place, machine, "single")
+    del variables[gpus.VISIBLE]
+    place.environment.pop(gpus.VISIBLE, None)
+    if given is not None:
+        variables[gpus.VISIBLE] = given
+    body = f"import os, subprocess, sys\nNAME = {gpus.VISIBLE!r}\n{body}"
+    return finish(place.python(body, **variables))
+
+
+REPORT = (
+    "import os; from seqsync._launching import gpus; "
+    "print(os.environ[gpus.VISIBLE], 'of', *gpus.allowed(4))"
+)
+LAUNCH = f"os.execve(sys.executable, [sys.executable, '-c', {REPORT!r}], os.environ | %s)"
+
+
+@pytest.mark.parametrize(
+    ("given", "line", "expected"),
+    [
+        (None, "", "0 of 0 1 2 3"),
+        ("3,1", "", "3 of 3 1"),
+        (None, "os.environ[NAME] = '2,3'", "2,3 of 2 3"),
+        (None, "os.environ[NAME] = '0'", "0 of 0"),
+        (None, "os.environ.setdefault(NAME, '2,3')", "2,3 of 2 3"),
+        ("0,1", "os.environ.setdefault(NAME, '2,3')", "0 of 0 1"),
+        ("0,1", "os.environ[NAME] = '1'", "1 of 0 1"),
+        ("0,1", "os.environ[NAME] = '2'", "2 of 2"),
+        ("0,1,2,3", "os.environ.update({NAME: '2,3'})", "2,3 of 2 3"),
+        ("0,1", "os.environ[NAME] = ''; os.environ[NAME] = '0'", "0 of 0 1"),
+        ("3,1", LAUNCH % "{}", "3 of 3 1"),
+        (None, LAUNCH % "{NAME: '1,2'}", "1,2 of 1 2"),
+    ],
+    ids=lambda value: str(value)[:40],
+)
+def test_the_latest_list_names_the_allowed_gpus(place, given, line, expected):
+    output, _ = run_with_list(place, CPUS, f"{line}\n{REPORT}", given)
+    assert output == f"{expected}\n"
+
+
+EXCLUDING = """
+os.environ[NAME] = "2,3,5,-1,6"
+import psutil, torch
+from torch import nn
+
+layer = nn.TransformerEncoderLayer(16, 2, 16, dropout=0, batch_first=True)
+helpers = [x for x in psutil.Process().children() if "single.serve" in x.cmdline()[2]]
+print(*sorted(x.environ()[NAME] for x in helpers))
+
+os.environ[NAME] = "2,3"
+model = nn.TransformerEncoder(layer, 2).cuda()
+model(torch.randn(1, 1100, 16, device="cuda"))
+print(len(psutil.wait_procs(helpers, timeout=60)[0]), "have ended")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.thorough
+def test_helpers_keep_off_the_gpus_that_the_script_excludes(place):
+    if real_gpu.found():
+        real_gpu.skip_for_mock("8 GPUs")
+    output, log = run_with_list(place, GPUS, EXCLUDING, None)
+    assert output == "3 5\n2 have ended\n"
+    assert "the script has excluded a helper's GPU" in log
