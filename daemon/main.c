@@ -7,10 +7,10 @@
 #include "daemon/host/tcp.h"
 #include "daemon/net/zmq/curve.h"
 #include "daemon/net/zmq/endpoint.h"
-#include "daemon/net/zmq/frame_limit.h"
 #include "daemon/runtime/loop.h"
 #include "daemon/runtime/watchdog.h"
 #include "daemon/setup.h"
+#include "proto/zmq/frame_limit.h"
 
 #include <errno.h>
 #include <fcntl.h>

@@ -12,6 +12,8 @@ file(GLOB sources CONFIGURE_DEPENDS *.c)
 # A library of its own, for programs that read users' files and do not speak the protocol.
 list(REMOVE_ITEM sources ${CMAKE_CURRENT_SOURCE_DIR}/text_file.c)
 seqsync_static(seqsync_text_file SOURCES text_file.c)
+# Likewise, since it defines recv() for the program that links it.
+seqsync_static(seqsync_frame_limit SOURCES zmq/frame_limit.c LINK PkgConfig::ZMQ)
 # Generated code is not held to our warnings.
 set_source_files_properties(${generated} PROPERTIES COMPILE_OPTIONS "-w")
 seqsync_static(seqsync_proto SOURCES ${sources} ${generated} LINK PkgConfig::PROTOBUF_C PkgConfig::XXHASH)

@@ -2,7 +2,7 @@
 
 #include "client/ctl/common/find.h"
 #include "client/exit_status.h"
-#include "daemon/net/zmq/frame_limit.h"
+#include "proto/zmq/frame_limit.h"
 
 #include <errno.h>
 #include <grp.h>

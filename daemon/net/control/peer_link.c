@@ -3,9 +3,9 @@
 #include "daemon/base/err.h"
 #include "daemon/host/tcp.h"
 #include "daemon/net/zmq/curve.h"
-#include "daemon/net/zmq/frame_limit.h"
 #include "daemon/net/zmq/io_threads.h"
 #include "proto/wire.h"
+#include "proto/zmq/frame_limit.h"
 
 #include <assert.h>
 #include <inttypes.h>

@@ -3,7 +3,7 @@
 #include "daemon/net/data/bulk_message.h"
 #include "daemon/net/data/bulk_private.h"
 #include "daemon/net/zmq/curve.h"
-#include "daemon/net/zmq/frame_limit.h"
+#include "proto/zmq/frame_limit.h"
 
 #include <errno.h>
 #include <seqsync/status.h>

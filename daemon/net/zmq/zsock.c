@@ -12,7 +12,7 @@
 #include "daemon/net/zmq/zsock.h"
 
 #include "daemon/base/err.h"
-#include "daemon/net/zmq/frame_limit.h"
+#include "proto/zmq/frame_limit.h"
 
 #include <assert.h>
 #include <poll.h>

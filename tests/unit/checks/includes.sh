@@ -13,6 +13,7 @@ cd "$1"
 rules='
 include/seqsync
 proto                   include/seqsync
+proto/zmq
 
 daemon/base
 daemon/math             include/seqsync/types.h
@@ -35,9 +36,9 @@ daemon/core/engine      include/seqsync/types.h include/seqsync/status.h daemon/
 daemon/cluster          daemon/core/types/message.h
 daemon/cluster/etcd     daemon/core/types/engine.h daemon/host daemon/runtime
 
-daemon/net/zmq          include/seqsync daemon/runtime daemon/host proto/bytes.h proto/wire.h
-daemon/net/control      include/seqsync daemon/runtime daemon/host daemon/net/zmq proto daemon/math
-daemon/net/data         include/seqsync daemon/runtime daemon/host daemon/net/zmq proto daemon/math
+daemon/net/zmq          include/seqsync daemon/runtime daemon/host proto/bytes.h proto/wire.h proto/zmq
+daemon/net/control      include/seqsync daemon/runtime daemon/host daemon/net/zmq proto proto/zmq daemon/math
+daemon/net/data         include/seqsync daemon/runtime daemon/host daemon/net/zmq proto proto/zmq daemon/math
 daemon/net/admin        include/seqsync daemon/runtime daemon/host daemon/net/zmq proto
 daemon/net/metrics      daemon/runtime daemon/host
 daemon/net/worker       include/seqsync daemon/runtime daemon/host daemon/net/zmq/endpoint.h proto
@@ -53,7 +54,7 @@ daemon/job/planning     daemon/job/collective
 daemon/job              include/seqsync daemon/host daemon/plan daemon/job/*
 
 daemon/driver           include/seqsync proto daemon/*
-daemon                  include/seqsync daemon/driver daemon/net/zmq daemon/runtime daemon/host
+daemon                  include/seqsync proto/zmq daemon/driver daemon/net/zmq daemon/runtime daemon/host
 
 client
 client/lib/intranode    proto
@@ -61,7 +62,7 @@ client/lib              proto client/lib/intranode
 client/lib/example
 client/attention        client/lib/sized.h
 
-client/ctl/common       client proto
+client/ctl/common       client proto proto/zmq
 client/ctl/query        client/ctl/common proto
 client/ctl/run          client/ctl/common proto
 client/ctl/doctor       client/ctl/common client/ctl/run proto
@@ -87,7 +88,7 @@ tests/unit/runtime      daemon/runtime
 tests/unit/proto        proto daemon/plan/* tests/unit/plan
 tests/unit/plan         proto daemon/plan/*
 tests/unit/core         daemon/core/* daemon/cluster
-tests/unit/net          proto daemon/net/* daemon/runtime daemon/host daemon/math
+tests/unit/net          proto proto/zmq daemon/net/* daemon/runtime daemon/host daemon/math
 tests/unit/job          proto daemon/job/* daemon/plan/*
 tests/unit/driver       daemon/* tests/unit/net
 tests/unit/lib          proto client/lib/* daemon/core/* daemon/plan/* daemon/math tests/unit/plan

@@ -1,6 +1,6 @@
 /* A message of too many frames ends its connection, on every socket, and nothing else does. */
-#include "daemon/net/zmq/frame_limit.h"
 #include "daemon/net/zmq/zsock.h"
+#include "proto/zmq/frame_limit.h"
 #include "tests/support/cluster.h"
 
 #include <poll.h>

@@ -7,8 +7,8 @@
  * what libzmq reads. It fails the read of a connection that is over a limit, and libzmq then closes
  * that connection and frees its frames. Other callers get a plain recv().
  */
-#ifndef SEQSYNC_NET_ZMQ_FRAME_LIMIT_H
-#define SEQSYNC_NET_ZMQ_FRAME_LIMIT_H
+#ifndef SEQSYNC_PROTO_ZMQ_FRAME_LIMIT_H
+#define SEQSYNC_PROTO_ZMQ_FRAME_LIMIT_H
 
 #include <errno.h>
 #include <zmq.h>

@@ -6,7 +6,7 @@
  *   the first of a connection, and the others need no system call to notice a reused descriptor.
  * - It reads again only after it has queued all frames of the last read.
  */
-#include "daemon/net/zmq/frame_limit.h"
+#include "proto/zmq/frame_limit.h"
 
 #include <link.h>
 #include <netdb.h>
