@@ -93,7 +93,7 @@ class Download:
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
-    """A checksum of the bits of each tensor, of any dtype, layout or class. A meta tensor has 0.
+    """A checksum of the bits of each tensor, of any dtype, layout or class. Without bits, it is 0.
 
     Those of tensors on a GPU are computed there, and cost one wait for it together.
     """
@@ -102,7 +102,7 @@ def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
 
 def start_checksum(tensor: torch.Tensor) -> StartedChecksum:
     """Takes the checksum of the present bits of `tensor`, without a wait for its GPU."""
-    parts = parts_of(tensor)
+    parts = [x for x in parts_of(tensor) if x.numel()]
     return [hashes.on_gpu([x], x.device) if x.is_cuda else hashes.on_host([x]) for x in parts]
 
 
