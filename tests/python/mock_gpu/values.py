@@ -198,6 +198,12 @@ def histc(self, bins, min, max, results, has_values, **_):
         results[0].copy_(torch.histc(self.double(), bins, min, max))
 
 
+def _int_mm(self, mat2, results, has_values, **_):
+    """The CPU's kernel of PyTorch 2.4 saturates its partial sums on a processor without VNNI."""
+    if has_values:
+        results[0].copy_(self.double() @ mat2.double())
+
+
 def _histc_with_range(keys, x, bins=100, min=0, max=0):
     """Without a range, the host code would read that of `x` from kernels that compute nothing."""
     if x.is_cuda and min == max and x.numel():
@@ -258,7 +264,7 @@ def install():
     aten = torch.library.Library("aten", "IMPL")
     _libraries.extend([own, aten])
     norms = _fused_rms_norm, _fused_rms_norm_backward, cudnn_batch_norm, cudnn_batch_norm_backward
-    others = native_dropout, _grouped_mm, log_sigmoid_backward, histc
+    others = native_dropout, _grouped_mm, log_sigmoid_backward, histc, _int_mm
     others += cudnn_grid_sampler, cudnn_grid_sampler_backward
     for function in (*others, *norms, *_SYNC_BATCH_NORM, *attention.OPERATORS):
         _register(own, function)
