@@ -66,7 +66,7 @@ CASES = {
         32 * K,
         8,
         {"fast": TimeTarget(1.10)},
-        Target(3, reached=4.47),
+        Target(3, reached=4.31),
         has_fsdp=False,
     ),
     "cost-wan": Case("Wan 1.3B, FSDP2, 32k over 4", workloads.SMALL_WAN, 32 * K, 4, {}),
