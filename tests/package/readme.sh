@@ -22,7 +22,7 @@ python3 -m venv "$work/venv"
 export PATH=$work/venv/bin:$PATH
 pip install --quiet -c tests/python/constraints.txt uv
 UV_HTTP_TIMEOUT=${UV_HTTP_TIMEOUT-300} uv pip install --quiet --python "$work/venv" \
-    -c tests/python/constraints.txt torch numpy cloudpickle
+    -c tests/python/constraints.txt torch numpy
 if [ -n "$wheel" ]; then
     pip install "$wheel"
     lines=$(sed '0,/^pip install/d' <<<"$lines")

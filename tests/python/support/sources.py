@@ -60,7 +60,6 @@ FOREIGN = {
     "_launching.helpers": "_exit",
     "compare.probe.__init__": "_exit",
     "integrations.split.single": "_exit",
-    "torch._split.helpers": "_hf_hook _max_workers",
 }
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 

@@ -291,14 +291,7 @@ DDP_BROADCASTS = Feature(
     fallback="such a call runs whole",
 )
 
-HELPERS = Feature(
-    "SEQSYNC_SPLIT=single",
-    {"torch.Tensor": "_make_subclass", "torch.nn.Module": "_apply"},
-    attributes={
-        "torch.storage": "_untyped_storage",
-        "torch._dynamo.eval_frame": "_torchdynamo_disable",
-    },
-)
+HELPERS = Feature("SEQSYNC_SPLIT=single", {"torch.nn.Module": "_apply"})
 
 PROFILER = Feature(
     "profiling",

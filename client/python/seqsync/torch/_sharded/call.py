@@ -87,7 +87,6 @@ class RunningTurn(NamedTuple):
     stop: Callable[[str], None]  # raises if the call can begin again without turns, for this cause
     only_measures: bool  # The script gets no result of it.
     is_discarded: bool  # It is a backward pass with zeros, which only runs the hooks.
-    has_helpers: bool  # Only its owner runs a script.
 
 
 class _Export(NamedTuple):

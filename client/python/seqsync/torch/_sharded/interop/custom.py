@@ -15,7 +15,7 @@ import functools
 import inspect
 import re
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -137,26 +137,6 @@ def register(function: T, rule: str | Callable[..., Any]) -> T:
         BY_TARGET.update(dict.fromkeys(compat.overloads_of(function), own))
         return function
     return cast(T, _dispatching(function, own))
-
-
-class Registered(NamedTuple):
-    """Holds the rules that `register` has stored in this process, for another one."""
-
-    rules: dict[Any, Rule]
-    checkpoints: list[Any]
-
-
-def registered() -> Registered:
-    return Registered(dict(BY_TARGET), list(known.registered))
-
-
-def register_all(found: Registered) -> None:
-    if found.rules:
-        functions.install()
-        BY_TARGET.update(found.rules)
-        _patches.apply_aliases(BY_TARGET.get)
-    for function in found.checkpoints:
-        _register_checkpoint(function)
 
 
 def _register_checkpoint(function: object) -> None:

@@ -29,7 +29,7 @@ import torch
 from torch import Tensor
 
 from seqsync._messages import format_size
-from seqsync.errors import Error, UnsupportedError, warn
+from seqsync.errors import Error, warn
 from seqsync.torch._core.consistency.handshakes import Handshakes, Intent, Message
 from seqsync.torch._core.context import Context
 from seqsync.torch._internals import compat
@@ -107,11 +107,8 @@ class Reads(Handshakes):
                     return True
                 _apply_pending()
         # A discarded pass may lack the owner's values, which is no fault of the script.
-        if running.turn and running.turn.is_discarded:
-            return False
-        if running.turn and running.turn.has_helpers:  # Their copy of the model is stale.
-            raise UnsupportedError(f"the helpers do not run {source_line()} as the script does")
-        self._warn_of_gather(operands[0])
+        if not (running.turn and running.turn.is_discarded):
+            self._warn_of_gather(operands[0])
         return False
 
     def agree_on_hook(self, x: Sharded) -> bool:

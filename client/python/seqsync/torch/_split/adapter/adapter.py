@@ -63,10 +63,8 @@ def naming_owner(group: Group, owner: int) -> Iterator[None]:
                 "; check that the model does not branch on a value of its own process, such as "
                 "the rank, the time or torch.cuda.memory_allocated()"
             )
-        turn = running.turn
-        if not (turn and turn.has_helpers):  # Such a script knows no ranks.
-            error_notes.replace(error, note)
-        if turn:
+        error_notes.replace(error, note)
+        if turn := running.turn:
             error_notes.set_turn(error, FailedTurn(rank, id(turn.options.called), turn.is_split))
         raise
 

@@ -35,7 +35,6 @@ from seqsync.torch._split.prediction.planner import TurnPlan
 from seqsync.torch._split.prediction.tokens import Shape
 from seqsync.torch._split.reporting.training import training
 from seqsync.torch._split.sending.packing import Packed
-from seqsync.torch._split.state.reach import Reach
 from seqsync.torch._split.turns import request
 from seqsync.torch._split.turns.call import CallInTurns
 from seqsync.torch._split.turns.passes import Passes
@@ -317,26 +316,13 @@ class Beginning:
         heads: Sequence[nn.Linear] = ()
         # A rank that has had its turn may have to go along, with the shortest call.
         if whole and in_group[rank if rank in whole else whole[-1]].defers_logits:
-            heads = heads_to_defer(model, module)
+            heads = _heads_to_defer(model, module)
         may_fail = any(x.may_fail for x in summaries)
         return TurnPlan(owners, whole, heads, lengths, may_fail, any(x.is_tight for x in summaries))
 
     # Before the turns
 
-    def save_for_helpers(
-        self, inputs: Inputs, arguments: Packed, plan: TurnPlan, reach: Reach
-    ) -> request.Request:
-        """Saves a call whose `reach` is known, and in which all ranks have the same weights."""
-        saved = self._save(inputs, arguments, plan, reach)
-        self._check_weights(saved)
-        self._check_state(saved, is_second_attempt=True)
-        for p in saved.weights.trainable:
-            self._model.weights.add(p)
-        return saved
-
-    def _save(
-        self, inputs: Inputs, arguments: Packed, plan: TurnPlan, refreshed: Reach | None = None
-    ) -> request.Request:
+    def _save(self, inputs: Inputs, arguments: Packed, plan: TurnPlan) -> request.Request:
         model, module, step = self._model, self._module, self._step
         runtime = model.runtime_for(len(plan.sizes))
         self._state.rewind = model.failures.rewinder() if model.failures.can_restart() else None
@@ -357,7 +343,6 @@ class Beginning:
             cache=model.large_caches[module, len(plan.sizes)],
             fsdp1_call=model.reducer.fsdp1_call(),
             weight_hooks=weight_hooks.on_gradients(module) if model.reducer.communicates else [],
-            refreshed=refreshed,
         )
         # The request outlives the call, so `method` must not keep the script's arguments alive.
         original, positional = self._call.method, len(self._call.args)
@@ -421,7 +406,7 @@ class Beginning:
             raise ObstacleError(Reason.UNSUPPORTED, reason)
 
 
-def heads_to_defer(model: WatchedModel, module: nn.Module) -> Sequence[nn.Linear]:
+def _heads_to_defer(model: WatchedModel, module: nn.Module) -> Sequence[nn.Linear]:
     heads = model.short_calls.limits(module, torch.is_grad_enabled()).heads_in(module)
     return heads or model.short_calls.limits(module, True).heads_in(module)
 

@@ -17,14 +17,11 @@ import weakref
 from typing import Any
 
 from torch import nn
-from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.torch._core.consistency import handshakes
 from seqsync.torch._internals import compat
 from seqsync.torch._split import phases
 from seqsync.torch._split.model import watched
-
-_originals = WeakIdKeyDictionary()  # a weak reference to the script's module, by its twin
 
 
 def twin_of(module: nn.Module) -> nn.Module:
@@ -33,18 +30,12 @@ def twin_of(module: nn.Module) -> nn.Module:
         return module
     twin = object.__new__(type(module))
     object.__setattr__(twin, "__dict__", vars(module))
-    _originals[twin] = weakref.ref(module)
-    link(twin)
+    for name in "forward", "generate", compat.CALL_METHOD:
+        if name not in vars(module) and inspect.isfunction(getattr(type(module), name, None)):
+            method = functools.partial(call_original, weakref.ref(module), twin, name)
+            vars(twin)[name] = functools.update_wrapper(method, getattr(twin, name), updated=())
     weakref.finalize(module, _free, weakref.ref(twin)).atexit = False
     return twin
-
-
-def link(twin: nn.Module) -> None:
-    """Has the methods that seqsync wraps run on the script's module."""
-    for name in ("forward", "generate", compat.CALL_METHOD) if twin in _originals else ():
-        if name not in vars(twin) and inspect.isfunction(getattr(type(twin), name, None)):
-            method = functools.partial(call_original, _originals[twin], twin, name)
-            vars(twin)[name] = functools.update_wrapper(method, getattr(twin, name), updated=())
 
 
 @compat.never_begins_graph

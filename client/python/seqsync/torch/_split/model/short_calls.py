@@ -49,9 +49,6 @@ class ShortCalls:
             self._limits[key] = Limits(module)
         return self._limits[key]
 
-    def take_limits_of(self, other: ShortCalls) -> None:
-        self._limits = other._limits
-
     def training_limits(self, without: nn.Module | None = None) -> list[Limits]:
         """Returns the limits of the calls with gradients, for all modules other than one."""
         found = self._limits.items()
@@ -101,10 +98,10 @@ class ShortCalls:
             self.training_peak = max(self.training_peak, peak)
             self.step_bytes = max(self.step_bytes, peak - allocator_bytes(device, "allocated"))
 
-    def planner(self, device: torch.device | None = None) -> Planner:
+    def planner(self) -> Planner:
         """Returns the planner for the ranks that meet. It is collective the first time."""
         if self._model.is_in_step not in self._planners:
             self._planners[self._model.is_in_step] = Planner(
-                self._model.runtime, self._model.is_in_step, device
+                self._model.runtime, self._model.is_in_step
             )
         return self._planners[self._model.is_in_step]

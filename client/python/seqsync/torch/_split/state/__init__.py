@@ -9,7 +9,6 @@ The files:
     unsaved.py          recognizes iterators, files and other objects that no turn can save
     script_code.py      reads the names in the script's bytecode
     thread_uses.py      finds the values that the script's other threads name
-    outlets.py          recognizes the values through which a model could act outside its process
     saved.py            lends those to the other ranks, and undoes the changes of a pass
     present.py          finds what the script has changed between a call and its backward pass
     turn_state.py       gives a backward pass the state of its turn, with those changes

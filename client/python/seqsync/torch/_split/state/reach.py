@@ -30,13 +30,11 @@ import concurrent.futures
 import functools
 import gc
 import io
-import itertools
 import multiprocessing.queues
 import queue
 import sys
 import threading
 import types
-import weakref
 from collections import deque
 from collections.abc import Collection, Iterable, Set
 from typing import Any
@@ -54,7 +52,7 @@ from seqsync.torch._split.sending.contents import Names
 from seqsync.torch._split.sending.files import Writer
 from seqsync.torch._split.sending.packing import SentLate
 from seqsync.torch._split.sending.values import CONTAINERS, is_data, is_flat, is_mutable, is_scalar
-from seqsync.torch._split.state import outlets, script_code, unsaved
+from seqsync.torch._split.state import script_code, unsaved
 from seqsync.torch._split.state.large import sizes
 from seqsync.torch._split.state.links import Links
 from seqsync.torch._split.state.paths import (
@@ -97,7 +95,6 @@ _QUEUES = (
     *(queue.Queue, queue.SimpleQueue),
     *(multiprocessing.queues.Queue, multiprocessing.queues.SimpleQueue),
 )
-_WEAK_REFERENCES = frozenset([weakref.ref, weakref.WeakMethod, *weakref.ProxyTypes])
 _NAMED_FUNCTIONS = types.FunctionType, types.BuiltinFunctionType
 _QUEUE_METHODS = "put", "put_nowait", "get_nowait", "qsize"
 _UNNAMED_METHODS = {"__call__", "__next__", "__enter__", "__exit__", "__iadd__", "__setitem__"}
@@ -109,15 +106,11 @@ class Reach:
     """Collects the objects that `module` and the `others`, such as its arguments, refer to.
 
     The containers at the paths `as_large` count as large at any size. A weak reference may lead to
-    a whole pipeline, so it is followed only for helpers, which would keep an old value behind it.
+    a whole pipeline, so it is not followed.
     """
 
     def __init__(
-        self,
-        module: nn.Module,
-        others: Iterable[object] = (),
-        as_large: Collection[str] = (),
-        is_for_helpers: bool = False,
+        self, module: nn.Module, others: Iterable[object] = (), as_large: Collection[str] = ()
     ) -> None:
         self.large: dict[str, Any] = {}  # the containers that are lent in chunks, by path
         self.places: dict[str, list[Place]] = {}  # at which each of those is, by its path
@@ -137,21 +130,14 @@ class Reach:
         self.global_generators: set[int] = set()  # the ids of those that it has a method of
         self.links = Links()
         self.outlet: str | None = None  # describes a file or a logger, whose writes would last
-        self.outlets: list[tuple[Any, Any, object]] = []  # for helpers; each in its table and key
-        self._fixed_outlets: list[str] = []  # describes those that are in no table
-        self._names_beside_type: set[str] = set()  # named by the functions that call `type`
-        self._script_asks_for_types = False  # Any of its values may then get there.
-        self.aliases: list[str] = []  # the paths of values such as `Swish.apply`, if unpatched
         self.obstacle: str | None = None  # says what no turn can lend or undo
         self.read_by_threads: list[Place] = []  # which must not get another rank's value
         self.modules: list[nn.Module] = []
         self.hook_counts: dict[str, int] = {}  # by the path of their table
         self.without_hooks: dict[str, Any] = {}  # the other tables, by path
         self.weights: dict[str, Tensor] = {}  # by path; none of ZeRO-3
-        self.machines: list[object] = []  # objects that move weights in the background
-        # What no turn can lend: functions, the numbers that are bound to them, and objects' classes
-        self.visited: list[tuple[str, object]] = []
-        self._is_for_helpers = is_for_helpers
+        self._machines: list[object] = []  # objects that move weights in the background
+        self._visited: list[object] = []  # each function, and the class of each other object
         self._unentered_weights: dict[str, Tensor] = {}  # by the path of their attributes
         self._seen: set[int] = set()
         self._seen_modules: set[int] = set()  # the ids of their attributes
@@ -181,9 +167,7 @@ class Reach:
         self._found_again: set[str] = set()  # the paths of large containers with further names
         self._add_sharded_weights(module)
         self._add_modules("", module)
-        for i, x in enumerate(others):
-            self._pending.append((f"argument {i}", x, 0))
-            self._note_fixed_outlets("an argument", [x])
+        self._pending.extend((f"argument {i}", x, 0) for i, x in enumerate(others))
         self._search()
         while self._unentered_weights:
             self._add_attributes_of_weights()
@@ -199,29 +183,6 @@ class Reach:
     @property
     def may_have_obstacle(self) -> bool:
         return bool(self.obstacle or self.shared or self.read_by_threads)
-
-    @property
-    def unguarded_outlet(self) -> str | None:
-        """Names an outlet that no stand-in can replace, such as one that `type(x)` could see."""
-        names = self._names_beside_type
-        if self._script_asks_for_types:
-            names = names | self._names_of_script | self._variables
-        compared = (str(k) for _, k, x in self.outlets if k in names and not outlets.is_code(x))
-        return next(itertools.chain(self._fixed_outlets, compared), None)
-
-    def _note_outlet(self, table: Any, key: object, x: object) -> None:
-        if outlets.is_outlet(referent_of(x) if type(x) in _WEAK_REFERENCES else x):
-            self.outlets.append((table, key, x))
-
-    def _note_use_of_type(self, code: types.CodeType, home: str) -> None:
-        if self._is_for_helpers and script_code.asks_for_types(code):
-            variables, attributes, *_ = script_code.names_in(code)
-            self._names_beside_type.update(variables, attributes, code.co_freevars)
-            self._script_asks_for_types |= script_code.is_of_script(home)
-
-    def _note_fixed_outlets(self, place: str, values: Iterable[object]) -> None:
-        if self._is_for_helpers and any(map(outlets.is_outlet, values)):
-            self._fixed_outlets.append(f"native code or a logger, loader or optimizer in {place}")
 
     def _sort_unsaved(self) -> None:
         """Lists the files whose writes a pass can leave out. Any other object is an obstacle."""
@@ -352,7 +313,7 @@ class Reach:
 
     def has_unknown_library(self) -> bool:
         """Returns whether the code names a library that the search skips, such as SciPy."""
-        homes = {str(getattr(x, "__module__", "")) for _, x in self.visited} | self._libraries
+        homes = {str(getattr(x, "__module__", "")) for x in self._visited} | self._libraries
         others = (x for x in homes if _packages.package_of(x) not in _KNOWN_LIBRARIES)
         return any(x in sys.modules and not self._is_of_script(x) for x in others)
 
@@ -363,14 +324,14 @@ class Reach:
 
     def wait_for_threads(self) -> None:
         """Waits for the work that the model has given to its thread pools."""
-        values = [x for machine in self.machines for x in list(vars(machine).values())]
+        values = [x for machine in self._machines for x in list(vars(machine).values())]
         values += [x for each in values for _, x in items_of(each)]
         futures = [x for x in values if isinstance(x, concurrent.futures.Future)]
         concurrent.futures.wait(futures, _WAIT_SECONDS)
 
     def resting_weights(self) -> dict[str, Tensor]:
         """Returns the weights that only the model's own code would write to during a pass."""
-        if self.machines or len({p.device for p in self.weights.values()}) > 1:  # it swaps blocks
+        if self._machines or len({p.device for p in self.weights.values()}) > 1:  # it swaps blocks
             return {}
         return {path: p for path, p in self.weights.items() if _is_plain_weight(p)}
 
@@ -451,8 +412,6 @@ class Reach:
                     self.objects[f"{path}.{name}"] = hooks
                     self.hook_counts[f"{path}.{name}"] = len(hooks)
                     self._push(f"{path}.{name}", named_hooks(list(hooks.values())), 0)
-                    if self._is_for_helpers:
-                        self._note_fixed_outlets("a hook", list(hooks.values()))
                 elif hooks is not None and name.endswith("hooks"):
                     self.without_hooks[f"{path}.{name}"] = hooks
             if type(module) not in self._module_classes:
@@ -479,8 +438,7 @@ class Reach:
                     self._seen.add(id(x))
                     self.objects[f"{path}.{key}"] = x
             elif self._add_if_large(f"{path}.{key}", x, (path, key)):
-                if self._is_for_helpers:
-                    self._note_outlet(table, key, x)
+                continue
             elif _can_be_sent(x) and not is_parent(f"{path}.{key}", self._as_large):
                 self._add_data(path, key, x)
             elif type(x) is Tensor and is_data(x):
@@ -492,8 +450,6 @@ class Reach:
         """Adds a value of a table that cannot be sent, and so is entered."""
         if sizes.can_be_copied(x):
             self.shapes[f"{path}.{key}"] = _shape_of(x)
-        if self._is_for_helpers:
-            self._note_outlet(table, key, x)
         has_names = isinstance(table, Names) or path in self._owners
         if has_names and path not in self._of_libraries:
             self.uses.add_name(f"{path}.{key}", key)
@@ -516,9 +472,6 @@ class Reach:
 
     def _visit(self, path: str, x: Any, depth: int) -> None:
         kind: Any = type(x)
-        if kind in _WEAK_REFERENCES and self._is_for_helpers:
-            self._pending.append((path, referent_of(x), depth))
-            return
         self.uses.paths[id(x)].append(path)
         if issubclass(kind, nn.Module | nn.Parameter):
             key = id(vars(x)) if issubclass(kind, nn.Module) else id(x)
@@ -556,9 +509,7 @@ class Reach:
     def _enter(self, path: str, x: Any, depth: int) -> None:
         kind: Any = type(x)
         self._seen.add(id(x))
-        self.visited.append((path, x if kind in _NAMED_FUNCTIONS else kind))
-        if is_unpatched_apply(x):
-            self.aliases.append(path)
+        self._visited.append(x if kind in _NAMED_FUNCTIONS else kind)
         if depth <= _OUTLET_DEPTH_MAX:
             self.outlet = self.outlet or _describe_outlet(path, x)
         if issubclass(kind, _QUEUES):
@@ -612,7 +563,7 @@ class Reach:
         attributes = dict(vars(x)) if has_dict(x) else {}
         slots = contents.SlotNames(x)
         if any(isinstance(value, _MACHINES) for value in (attributes | slots.read()).values()):
-            self.machines.append(x)  # it follows what this rank has in its memory
+            self._machines.append(x)  # it follows what this rank has in its memory
             return
         package = _packages.package_of(type(x).__module__)
         if package in _packages.PROCESS_OBJECTS:  # such as Lightning's trainer
@@ -652,7 +603,6 @@ class Reach:
         if isinstance(function, functools.partial):
             bound = function.func, *function.args, *function.keywords.values()
             self._push(path, enumerate(bound), 0)
-            self._note_scalars(path, bound)
             return
         if isinstance(function, types.MethodType):
             self._push(path, enumerate((function.__self__, function.__func__)), 0)
@@ -669,7 +619,6 @@ class Reach:
         self.uses.functions.append(function)
         self._names |= attributes
         self._variables |= variables
-        defaults = *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()
         if function.__name__ != "__init__":
             self._names_in_calls |= attributes
             self._assigned.update(("", name) for name in assigned)
@@ -677,20 +626,14 @@ class Reach:
             self._assigned.update((class_name, name) for name in on_self)
             if script_code.is_of_script(home):
                 self._names_of_script |= attributes
-                self._note_fixed_outlets(f"a default of {function.__qualname__}", defaults)
-            self._note_use_of_type(function.__code__, home)
         if variables and vars(sys.modules.get(home, sys)) is function.__globals__:
             self._restricted(home, sys.modules[home]).update(variables)
+        defaults = *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()
         self._push(path, enumerate(defaults), 0)
-        self._note_scalars(path, defaults)
         for name, cell in cells:
             if id(cell) not in self._seen and name != "__class__":
                 self._seen.add(id(cell))
                 self._add_table(f"{path}.{name}", cell, contents.read(cell), 0)
-
-    def _note_scalars(self, path: str, bound: Iterable[object]) -> None:
-        if scalars := [x for x in bound if type(x) in SCALARS]:
-            self.visited.append((path, repr(scalars)))
 
     def _is_of_script(self, module_name: str) -> bool:
         return script_code.is_of_script(module_name, self._packages)
@@ -724,21 +667,6 @@ class Reach:
         values = Names(table.owner, new).read()
         methods = {name: _method_of(x) or x for name, x in values.items()}
         self._add_table(path, table, methods, 0)
-
-
-def referent_of(weak: Any) -> Any:
-    """Returns the object behind a weak reference or a proxy, or None if that has been freed."""
-    try:
-        return weak.__repr__.__self__ if type(weak) in weakref.ProxyTypes else weak()
-    except ReferenceError:
-        return None
-
-
-def is_unpatched_apply(x: Any) -> bool:
-    """Returns whether `x` is a method such as `Swish.apply` from before our patch of that."""
-    owner = x.__self__ if type(x) in (types.MethodType, types.BuiltinMethodType) else None
-    is_function = isinstance(owner, type) and issubclass(owner, torch.autograd.Function)
-    return is_function and bool(x == compat.raw_apply(x.__self__))
 
 
 def used_by_thread(path: str) -> str:

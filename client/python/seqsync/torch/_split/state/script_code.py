@@ -83,18 +83,6 @@ def names_in(code: types.CodeType) -> CodeNames:
     return CodeNames(*map(frozenset, found))
 
 
-@functools.lru_cache(maxsize=8192)
-def asks_for_types(code: types.CodeType) -> bool:
-    """Returns whether `code` or a function inside it uses the builtin `type`, except on `self`."""
-    instructions = list(dis.get_instructions(code))
-    for position, instruction in enumerate(instructions):
-        if instruction.opname == "LOAD_GLOBAL" and instruction.argval == "type":
-            argument, *following = instructions[position + 1 : position + 3]
-            if argument.argval != "self" or not any("CALL" in x.opname for x in following):
-                return True
-    return any(asks_for_types(x) for x in code.co_consts if isinstance(x, types.CodeType))
-
-
 def names_in_forward(kind: type) -> frozenset[str]:
     """Returns the attributes that `forward` of a module's class names, inside its decorators."""
     forward = inspect.unwrap(getattr(kind, "forward", None))  # type: ignore[arg-type]

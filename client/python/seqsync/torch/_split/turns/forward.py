@@ -37,7 +37,7 @@ from seqsync.torch._split.sending.snapshot import Edits, StateSnapshot, View
 from seqsync.torch._split.state.borrowed import LateWrite
 from seqsync.torch._split.state.present import Changes, objects_in
 from seqsync.torch._split.state.turn_state import ArrayCopies, TurnState
-from seqsync.torch._split.turns import autocast_cache, derivatives, gaps, writes
+from seqsync.torch._split.turns import autocast_cache, derivatives, gaps
 from seqsync.torch._split.turns.messages import Derivative, OwnerState
 from seqsync.torch._split.turns.request import Learning, containers_in, objects_of
 from seqsync.torch._split.turns.turn import Graph, Turn
@@ -176,7 +176,6 @@ class ForwardPass:
         with (
             with_options(weights=weights, received=received, must_measure=is_measured) as options,
             new_memory.zeroed(request.runtime, options),
-            writes.stopping_at_outlets(request.options.refreshed),
         ):
             value = request.method(inputs)
         call = adapter.latest

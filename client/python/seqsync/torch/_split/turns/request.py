@@ -21,7 +21,6 @@ from torch.nn.utils.weight_norm import WeightNorm
 from seqsync import _packages
 from seqsync.errors import UnsupportedError
 from seqsync.torch._core import streams
-from seqsync.torch._core.consistency import differences
 from seqsync.torch._core.runtime import Runtime
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._internals import compat, tree
@@ -133,7 +132,6 @@ class CallDetails(NamedTuple):
     cache: LargeCache  # likewise
     fsdp1_call: Fsdp1Call | None
     weight_hooks: Sequence[object]  # which run in the turns, and so need the owner's variables too
-    refreshed: Reach | None  # that of the call, if helpers have just got all weights in it
 
 
 class SearchHints(NamedTuple):
@@ -240,7 +238,8 @@ class Request:
         if self.is_unknown and reach.outlet:
             raise UnsupportedError(f"it may write to a {reach.outlet}, once in each turn")
         self.own_weights = OwnWeights(runtime, self.stream_device, reach.wait_for_threads)
-        compare_weights = self._start_comparing_weights(reach)
+        outside = reach.weights_beside(runtime.settings.module)
+        compare_weights = self.own_weights.start_comparison(self.weights.unused, outside)
         self.state = SavedState(
             reach, options.changing, options.cache, self.is_unknown and not self.has_gradients
         )
@@ -273,7 +272,7 @@ class Request:
     def _search(self, others: Sequence[object]) -> tuple[Reach, SearchHints]:
         """Finds the state of the call, with the same large containers on all ranks. Collective."""
         group = self.runtime.group
-        reach = self.options.refreshed or Reach(self.module, others)
+        reach = Reach(self.module, others)
         # A use that these searches of names miss raises an error.
         uses = reach.names_any("get_rank"), reach.names_any("register_hook", "retain_grad")
         # Any refusal must follow this exchange: only then can all ranks begin the call again.
@@ -284,8 +283,7 @@ class Request:
         by_rank = group.numbers(digest, hooks, zlib.crc32(repr(reach.links).encode()), *own_flags)
         shapes, all_hooks, links, *flags = zip(*by_rank, strict=True)
         hints = SearchHints._make([*map(any, flags), len(set(all_hooks)) > 1])
-        has_other_links = len(set(links)) > 1 and not self.options.refreshed  # or a stale copy
-        if has_other_links and (obstacle := reach.links.difference(group, reach.uses)):
+        if len(set(links)) > 1 and (obstacle := reach.links.difference(group, reach.uses)):
             reach.obstacle = obstacle
             hints = hints._replace(may_have_obstacle=True)
         if len(set(shapes)) == 1:
@@ -294,28 +292,17 @@ class Request:
         names = group.objects({f"{x.__module__}:{x.__qualname__}" for x in reach.classes})
         classes = list(map(_class_named, sorted(set.union(*names) - set.intersection(*names))))
         others = [*others, *classes]
-        search = functools.partial(Reach, is_for_helpers=bool(self.options.refreshed))
         first = reach  # the later searches do not enter the containers that differ
         # The innermost come first, so that a dict of histories still sends only their tails.
         paths = snapshot.differing(group, reach.shapes)
         paths -= {x for x in paths if is_parent(x, paths)}
         if classes or paths - reach.large.keys():
-            reach = search(self.module, others, paths)
+            reach = Reach(self.module, others, paths)
         if outer := snapshot.differing(group, reach.shapes) - paths - reach.large.keys():
-            reach = search(self.module, others, paths | outer)
+            reach = Reach(self.module, others, paths | outer)
         reach.outlet = first.outlet
         reach.obstacle = first.obstacle
         return reach, hints
-
-    def _start_comparing_weights(self, reach: Reach) -> Callable[[], None]:
-        """Returns the rest of that work, which is collective. Helpers have just got the weights."""
-        if not self.options.refreshed:
-            outside = reach.weights_beside(self.runtime.settings.module)
-            return self.own_weights.start_comparison(self.weights.unused, outside)
-        sampled = set(differences.offloaded(reach.weights, self.stream_device))
-        names = {id(p): path for path, p in reach.weights.items() if path not in sampled}
-        self.own_weights.log_names = names
-        return lambda: None
 
     def _may_repeat_whole(self, offer: OfferTerms) -> bool:
         """Returns whether a checkpoint, or one rank's backward pass, may repeat the call."""

@@ -185,7 +185,6 @@ class Turn:
             stop=writes.stop,
             only_measures=request.options.only_measures,
             is_discarded=is_discarded,
-            has_helpers=model.run.is_single,
         )
         self._put_weights_in_place()
         with contextlib.ExitStack() as stack:
@@ -207,9 +206,7 @@ class Turn:
                 stack.enter_context(self.state.held_writes.holding(request.files))
             if not self.is_own or is_discarded:
                 stack.enter_context(request.present.keeping_unsent_objects())
-            if model.run.is_single and self.state.rewind:
-                stack.enter_context(writes.stopping_at_effects())
-            elif is_forward and self.state.rewind:
+            if is_forward and self.state.rewind:
                 stack.enter_context(writes.stopping_at_files())
             request.has_run |= self.is_own
 
