@@ -60,9 +60,8 @@ TRANSITIONS = {
     # It runs whole if it is not offered or its offer is withdrawn. An obstacle leads to AS_SCRIPT.
     Phase.NEW: {Phase.IN_DDP, Phase.WHOLE, Phase.AS_SCRIPT, Phase.AGREEING},
     Phase.WHOLE: {Phase.NEW},  # it has too little memory, and the other ranks have come
-    # It runs whole if it is short or alone, and is replayed if a relay is unlikely to work. It
-    # begins again if helpers need a new copy.
-    Phase.AGREEING: {Phase.WHOLE, Phase.AS_SCRIPT, Phase.RELAY, Phase.REPLAY, Phase.NEW},
+    # It runs whole if it is short or alone, and is replayed if a relay is unlikely to work.
+    Phase.AGREEING: {Phase.WHOLE, Phase.AS_SCRIPT, Phase.RELAY, Phase.REPLAY},
     # A relay becomes a replay if an owner needs the other ranks, or no turn is left. Both begin
     # again after an obstacle or a lack of memory, and an offered call does so after any error.
     Phase.RELAY: {Phase.FORWARD, Phase.BACKWARD, Phase.REPLAY, Phase.HOLDING, Phase.NEW},

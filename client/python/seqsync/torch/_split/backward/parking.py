@@ -59,13 +59,12 @@ class ParkedGradients:
     """Takes the gradients away from some weights for a block, and then adds the new ones to them.
 
     They stay the same tensors, since they may be views of a buffer that the script averages.
-    Large ones wait in host memory, unless the new ones fit into the `room` on their GPU.
     """
 
-    def __init__(self, weights: Sequence[Tensor], room: float = 0) -> None:
+    def __init__(self, weights: Sequence[Tensor]) -> None:
         self._parked: dict[int, tuple[Tensor, Tensor, torch.device]] = {}
         weights = [p for p in weights if gradient_of(p) is not None]
-        are_large = _are_large(weights) and sum(p.nbytes for p in weights) > room
+        are_large = _are_large(weights)
         for p in weights:
             grad = gradient_of(p)
             assert grad is not None

@@ -4,15 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from torch import nn
-
-from seqsync.errors import has_warned, warn
-from seqsync.torch._models.arguments import Inputs
-from seqsync.torch._split.calls.joining_facts import is_cache
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model import watched
-from seqsync.torch._split.model.wrapped import VariableState
-from seqsync.torch._split.prediction.tokens import is_longer_than_prompt
 from seqsync.torch._split.reporting.training import training
 
 _STEPS = 4  # after which all batches so far count as typical
@@ -24,16 +17,6 @@ def before_step() -> None:
     _report_margin()
     _report_waits()
     _report_small_calls()
-
-
-def warn_of_cache(run: VariableState, module: nn.Module, inputs: Inputs) -> None:
-    """Tells a script for one GPU once that its helpers do not serve such a long call."""
-    name = type(module).__name__
-    if not run.is_single or has_warned("cache"):
-        return
-    if is_longer_than_prompt({k: x for k, x in inputs.items() if not is_cache(k, x)}):
-        run.note_whole()
-        warn(f"{name} runs unsplit in calls with a cache, such as those of generate", "cache")
 
 
 def _report_small_calls() -> None:

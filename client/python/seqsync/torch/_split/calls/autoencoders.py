@@ -33,7 +33,6 @@ from seqsync.torch._split.calls import joining_facts
 from seqsync.torch._split.calls.joining_facts import thread
 from seqsync.torch._split.calls.routes import route
 from seqsync.torch._split.model.watched import MARK, WatchedModel
-from seqsync.torch._split.model.wrapped import VariableState
 from seqsync.torch._split.prediction.clips import Clip, MeasuredClips
 from seqsync.torch._split.sending.packing import pack
 
@@ -58,14 +57,13 @@ def part_of(vae: nn.Module, method: str) -> nn.Module | None:
     return dict(vae.named_children()).get(PARTS[method])
 
 
-def may_take_turns(vae: nn.Module, args: Args, kwargs: Kwargs, run: VariableState) -> bool:
+def may_take_turns(vae: nn.Module, args: Args, kwargs: Kwargs) -> bool:
     """Returns whether a call has a clip on this rank's device, and seems to need no gradient."""
     inputs = _named(args, kwargs)
     x = _clip_in(inputs)
     if x is None or x.is_meta or x.device != streams.device_of(x.device):
         return False
-    # A hook is going to move such weights. Only helpers follow that.
-    if not run.is_single and any(p.device != x.device for p in tree.parameters(vae)):
+    if any(p.device != x.device for p in tree.parameters(vae)):  # A hook is going to move them.
         return False
     if not torch.is_grad_enabled():
         return True
@@ -96,7 +94,7 @@ def offer(vae: nn.Module, name: str, method: Method, args: Args, kwargs: Kwargs)
         return result
 
     def run_turn(**inputs: Any) -> object:
-        model: WatchedModel = vars(module)[MARK]  # It is a new one if helpers have got a copy.
+        model: WatchedModel = vars(module)[MARK]
         assert model.adapter
         clip = _describe(module, is_decoder, inputs)
         is_split = not model.adapter.suspended  # or it runs whole, beside the turns of others

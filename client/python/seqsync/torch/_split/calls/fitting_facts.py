@@ -141,11 +141,6 @@ def is_tiny(model: WatchedModel, module: nn.Module, inputs: Inputs) -> bool:
     return tokens <= PROMPT_TOKENS and 0 < tokens * weights <= _TINY
 
 
-def is_trial(model: WatchedModel, module: nn.Module) -> bool:
-    limits = model.short_calls.limits(module, torch.is_grad_enabled())
-    return limits.transformer.weights < _TOY_WEIGHTS
-
-
 def _requires_turn(model: WatchedModel) -> bool:
     if model.adapter and model.adapter.awaits_verification:
         return True

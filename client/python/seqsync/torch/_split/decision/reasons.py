@@ -12,10 +12,9 @@ class CallRoute(enum.Enum):
     TURN = "takes a turn"
     WHOLE = "runs whole"
     LAYERS = "gives its layers the turns"  # or its backbones; its own code runs whole
-    COPY = "needs a new copy on the helpers"
 
 
-MEET, OFFER, TURN, WHOLE, LAYERS, COPY = CallRoute
+MEET, OFFER, TURN, WHOLE, LAYERS = CallRoute
 
 
 class _Entry(NamedTuple):
@@ -96,18 +95,6 @@ class Reason(enum.Enum):
     )
     JOINED = _Entry(WHOLE, "some ranks wait in DDP's join", True)
     OTHER_WEIGHTS = _Entry(WHOLE, "the ranks have different weights in it", True)
-
-    # helpers/ordering.py
-    NO_HELPERS = _Entry(
-        WHOLE,
-        "the script has lost its helpers: {}",
-        True,
-        "Remove that cause, and start the script again.",
-    )
-    OTHER_DEVICE = _Entry(WHOLE, "it computes on {}, and the helpers do not", True)
-    NEW_COPY = _Entry(COPY, "{}")
-    FASTER = _Entry(TURN, "it fits, but is predicted to be faster in a turn")
-    TRIAL = _Entry(TURN, "a model with under 10 million weights is taken for a trial")
 
     # fitting.py
     REQUIRED = _Entry(TURN, "it has no other route, as when SEQSYNC_VERIFY checks it")

@@ -48,7 +48,7 @@ class Replays:
 
     def report(self, reason: str) -> None:
         """Logs the cost of a replay once, with its `reason`."""
-        if self._has_reported_replay or self._model.run.is_single:  # One turn needs no replay.
+        if self._has_reported_replay:
             return
         self._has_reported_replay = True
         name = type(self._model.module).__name__

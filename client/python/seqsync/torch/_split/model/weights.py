@@ -32,7 +32,6 @@ class TrainedWeights:
         self._model = model
         self.hooked: list[weight_hooks.HookedWeight] = []  # as of the latest call
         self.local_gradients = LocalGradients(self.leaves, model.run.report)
-        self.of_call: list[Tensor] | None = None  # the `leaves` in a backward pass with helpers
         self.kept_gradients: KeptGradients | None = None  # since the latest first turn
         # Those that its turns have trained, by id
         self._other_weights: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
@@ -44,8 +43,6 @@ class TrainedWeights:
 
     def leaves(self) -> list[Tensor]:
         """Returns the tensors in which its gradients accumulate, such as a LoRA's beside it."""
-        if self.of_call is not None:
-            return self.of_call
         sharded = list(compat.fsdp_parameters(self._model.module))
         gathered = {key for entry in sharded for key in entry.ids}
         found = *tree.parameters(self._model.module), *self._other_weights.values()

@@ -369,8 +369,10 @@ class CallInTurns:
         """Offers the backward pass, since other ranks may have left the call out of their loss."""
         passes, line = self.passes, self.passes.line
         if not passes.is_alone:
-            reason = self._why_alone_in_backward()
-            reason = reason or recovery.try_backward(passes, gradients, self._begin_backward)
+            if why_alone := self.model.meetings.offer_backward(passes.number, line).why_alone:
+                reason: str | None = f"other ranks do not run it: {why_alone}"
+            else:
+                reason = recovery.try_backward(passes, gradients)
             if reason is None:
                 self.model.replays.report(f"a rank might skip the backward pass of {line}")
                 return
@@ -380,22 +382,6 @@ class CallInTurns:
             passes.follow(plan_for_one_rank(self._request))
             passes.expect_backward()
         passes.run_until(gradients=gradients)
-
-    def _why_alone_in_backward(self) -> str | None:
-        offer = self.model.meetings.offer_backward(self.passes.number, self.passes.line)
-        return offer.why_alone and f"other ranks do not run it: {offer.why_alone}"
-
-    def _begin_backward(self) -> None:
-        """Precedes the backward passes of an offered call, once all ranks take part."""
-
-    def serve_backward(self) -> None:
-        """Runs the backward passes on a rank that has only served the call, and has no script."""
-        gradients = ScriptGradients([], has_met=True)
-        with self._resumed():
-            self.passes.on_worker(
-                recovery.try_backward, self.passes, gradients, self._begin_backward
-            )
-        self.passes.expect_backward()  # The owner may have retained its graph.
 
     def _check_repeatable_whole(self, reason: str) -> None:
         """Raises if an unsplit repeat would differentiate other dropout masks than the call had."""

@@ -14,12 +14,10 @@ from torch.cuda import OutOfMemoryError
 
 from seqsync.errors import Error, warn
 from seqsync.torch._split.backward.parking import ParkedGradients, drop_gradients
-from seqsync.torch._split.decision.fitting import USABLE
 from seqsync.torch._split.decision.reasons import Reason
 from seqsync.torch._split.model import failures
 from seqsync.torch._split.model.meetings import Meeting
 from seqsync.torch._split.phases import Phase
-from seqsync.torch._split.prediction import room
 from seqsync.torch._split.turns import heap
 from seqsync.torch._split.turns.backward import BackwardPass
 from seqsync.torch._split.turns.order import Do
@@ -135,19 +133,14 @@ def start_in_smaller_group(passes: Passes) -> None:
     raise failures.BeginAgain(text)
 
 
-def try_backward(
-    passes: Passes, gradients: ScriptGradients, begin: Callable[[], None]
-) -> str | None:
-    """Runs `begin` and all backward passes. If one fails, it undoes them and returns the reason."""
+def try_backward(passes: Passes, gradients: ScriptGradients) -> str | None:
+    """Runs all backward passes. If one fails, it undoes them and returns the reason."""
     model, state = passes.model, passes.state
     own_streams = passes.own_streams
     weights = passes.latest.reached_weights()
     state.rewind = model.failures.rewinder()
-    # A data-parallel rank keeps the lowest peak. A script with helpers avoids the host's memory.
-    free = room.free_bytes(passes.request.stream_device) if model.run.is_single else 0
-    with ParkedGradients(weights, USABLE * free):
+    with ParkedGradients(weights):
         try:
-            begin()
             passes.run_until(gradients=gradients)
             model.failures.confirm()
             return None

@@ -71,7 +71,6 @@ class _Signals:
     def reset(self) -> None:
         self._replaced: set[int] = set()
         self._is_postponing = False
-        self._is_with_helpers = False  # The script is in a pass, or sends them a copy.
         self._pending: dict[int, Handler] = {}
         self._received_at = 0.0  # by the system's clock, which other nodes share
         self._deadline = 0.0
@@ -81,18 +80,14 @@ class _Signals:
         self._awaits_average = False
         self._will_average = False  # in the next backward pass
 
-    def postpone(self, with_interrupts: bool = False) -> None:
-        """Postpones the handlers from now on. Python runs them only on the main thread.
-
-        `with_interrupts` includes Python's own for Ctrl-C, after which a notebook goes on.
-        """
+    def postpone(self) -> None:
+        """Postpones the handlers from now on. Python runs them only on the main thread."""
         if not _is_main_thread():
             return
         self._is_postponing = True
-        self._is_with_helpers |= with_interrupts
         for number in _SIGNALS:
             handler = signal.getsignal(number)
-            if callable(handler) and (with_interrupts or handler is not signal.default_int_handler):
+            if callable(handler) and handler is not signal.default_int_handler:
                 self._replaced.add(number)
                 if not isinstance(handler, _Postponing):
                     _patches.postponed_handler(number, _Postponing(handler))
@@ -136,11 +131,9 @@ class _Signals:
 
     def receive(self, number: int, frame: FrameType | None, handler: Handler) -> None:
         """Notes a signal, and runs the handlers if they cannot wait."""
-        is_in_call = self._is_with_helpers or phases.of_thread(phases.Phase.WHOLE, *phases.BUSY)
+        is_in_call = phases.of_thread(phases.Phase.WHOLE, *phases.BUSY)
         is_in_script = not (is_in_call or phases.is_in_backward())
-        is_own_timeout = number == signal.SIGALRM and not (
-            self._is_with_helpers or phases.is_busy()
-        )
+        is_own_timeout = number == signal.SIGALRM and not phases.is_busy()
         if is_own_timeout and number not in self._pending:
             handler(number, frame)
             return
@@ -172,7 +165,7 @@ class _Signals:
         """Runs the handlers whose signals have come, and with one group puts them back."""
         if not (self._is_postponing and _is_main_thread()):
             return
-        self._is_postponing = self._is_with_helpers = False
+        self._is_postponing = False
         pending, self._pending = self._pending, {}
         timer, self._timer = self._timer, None
         if timer:
