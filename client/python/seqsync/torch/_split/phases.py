@@ -45,7 +45,7 @@ class Phase(enum.Enum):
     WHOLE = enum.auto()  # it runs unsplit, and so do all calls inside it
     AS_SCRIPT = enum.auto()  # it runs unsplit, but the calls of its backbones may take turns
     AGREEING = enum.auto()  # the ranks meet, and plan the turns
-    RELAY = enum.auto()  # it is between two passes of a relay (turns/order.py)
+    RELAY = enum.auto()  # it is between two passes of a relay (turns/tasks.py)
     REPLAY = enum.auto()  # it is between two passes of a replay
     FORWARD = enum.auto()  # the forward pass of a turn is running
     BACKWARD = enum.auto()  # the backward pass of a turn is running

@@ -13,7 +13,7 @@ A call passes through these files in order:
     beginning.py        has the ranks agree on the call, and on the order of its turns
     skipping.py         finds the later calls of a trainer's step for which they need not meet
 
-orders.py describes a call of one rank to the others, which only serve its turn.
+lone_calls.py describes a call of one rank to the others, which only serve its turn.
 serving.py has the waiting ranks of a data-parallel job obey such an order.
 autoencoders.py takes the place of entry.py for `encode` and `decode` of a video VAE.
 script_backward.py then finds out what the script's backward pass wants of each call.

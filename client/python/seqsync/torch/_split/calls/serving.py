@@ -1,7 +1,7 @@
 """Lets the waiting ranks of a data-parallel job serve a call that one rank makes alone.
 
-That rank calls them away from their wait (waiting/idle.py), and sends an order (orders.py). Each
-then makes the call with its own copy of the model. Two offers check that all have got that far.
+That rank calls them away from their wait (waiting/idle.py), and sends an order (lone_calls.py).
+Each then makes the call with its own copy of the model. Two offers check that all are that far.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.wrap import Method
 from seqsync.torch._split import phases
 from seqsync.torch._split.backward.reducers import DdpReducer
-from seqsync.torch._split.calls import beginning, joining_facts, orders
+from seqsync.torch._split.calls import beginning, joining_facts, lone_calls
 from seqsync.torch._split.model import watched
 from seqsync.torch._split.model.watched import MARK, WatchedModel
 from seqsync.torch._split.model.wrapped import VariableState
@@ -257,7 +257,7 @@ def ask(
     if description in _refused and not is_urgent:
         return False
     try:
-        order = orders.describe(model, call, pack_arguments(inputs, device), device)
+        order = lone_calls.describe(model, call, pack_arguments(inputs, device), device)
     except UnsupportedError:
         return False
 
@@ -284,8 +284,8 @@ def _device_of(model: WatchedModel) -> torch.device:
 
 
 def _share(
-    model: WatchedModel, description: str, order: orders.CallOrder | None
-) -> orders.CallOrder | None:
+    model: WatchedModel, description: str, order: lone_calls.CallOrder | None
+) -> lone_calls.CallOrder | None:
     """Returns the order of this rank's group. It travels in their job, and not in the store."""
     kind = f"{description} {_job_of(model.module)}"
     if offers.offer(kind, _ranks_for(model), False, idle.ANSWER_SECONDS).why_alone:
@@ -318,5 +318,5 @@ def _serve(request: idle.HelpRequest, unreached: Sequence[Place]) -> None:
         stack.enter_context(patched(model, "line", model.line))
         if order := _share(model, request.model, None):
             device = _device_of(model)
-            with orders.serving(order, device):
-                orders.make_call(model.module, order, device)
+            with lone_calls.serving(order, device):
+                lone_calls.make_call(model.module, order, device)

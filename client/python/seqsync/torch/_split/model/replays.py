@@ -1,4 +1,4 @@
-"""Predicts whether a call needs a replay. See Note [Relay and replay] in turns/order.py."""
+"""Predicts whether a call needs a replay. See Note [Relay and replay] in turns/tasks.py."""
 
 from __future__ import annotations
 

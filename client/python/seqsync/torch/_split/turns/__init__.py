@@ -2,7 +2,7 @@
 
 Read the first eight files first:
 
-    order.py            lists the passes of a call, as a relay or as a replay
+    tasks.py            lists the passes of a call, as a relay or as a replay
     passes.py           runs that list
     call.py             says which part the script's call runs, and which its `backward()`
     request.py          saves a rank's call, so that its group can compute it

@@ -1,7 +1,7 @@
 """Stands for a call with turns in its script, which sees it as one node of its graph.
 
 The script's call and its `backward()` each run a part of the passes. See Note [Relay and replay]
-in order.py.
+in tasks.py.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from seqsync.torch._split.state import present
 from seqsync.torch._split.turns import recovery
 from seqsync.torch._split.turns.backward import BackwardPass
 from seqsync.torch._split.turns.messages import Derivative
-from seqsync.torch._split.turns.order import Do
 from seqsync.torch._split.turns.passes import Passes, ScriptGradients
+from seqsync.torch._split.turns.tasks import Do
 from seqsync.torch._split.turns.whole_turn import plan_for_one_rank
 from seqsync.torch._split.waiting import holding
 

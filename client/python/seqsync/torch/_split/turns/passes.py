@@ -1,4 +1,4 @@
-"""Runs the tasks that order.py lists for a call. After a failure, recovery.py takes over."""
+"""Runs the tasks that tasks.py lists for a call. After a failure, recovery.py takes over."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.outputs.backward_writes import ScriptTensors
 from seqsync.torch._split.phases import CallState, Phase
 from seqsync.torch._split.prediction.planner import TurnPlan
-from seqsync.torch._split.turns import autocast_cache, heap, order, threads
+from seqsync.torch._split.turns import autocast_cache, heap, tasks, threads
 from seqsync.torch._split.turns.backward import BackwardPass
 from seqsync.torch._split.turns.forward import ForwardPass, ForwardResult
-from seqsync.torch._split.turns.order import Do, Task
 from seqsync.torch._split.turns.request import Request
+from seqsync.torch._split.turns.tasks import Do, Task
 from seqsync.torch._split.turns.turn import Turn
 from seqsync.torch._split.turns.whole_turn import WholeTurn, late_cache
 from seqsync.torch._split.waiting import holding
@@ -103,8 +103,8 @@ class Passes:
         self.latest = self.turns[0]  # This turn has begun a pass last.
         # A rank that has its result already only serves the others.
         self._own = next((i for i, turn in enumerate(self.turns) if turn.is_own), None)
-        tasks = order.relay if self.is_relayed else order.replay
-        self._tasks = deque(tasks(range(len(self.turns)), self._own))
+        sequence = tasks.relay if self.is_relayed else tasks.replay
+        self._tasks = deque(sequence(range(len(self.turns)), self._own))
 
     @property
     def own_turn(self) -> Turn:
@@ -159,7 +159,7 @@ class Passes:
 
     def expect_backward(self) -> None:
         """Leaves only the backward pass of each turn to do, as after `retain_graph`."""
-        self._tasks = deque(order.backward_passes(range(len(self.turns))))
+        self._tasks = deque(tasks.backward_passes(range(len(self.turns))))
 
     def _vote(self, releases: bool = False, between: Between = Between.NOTHING) -> None:
         """Waits for the owners of the running turns. If one needs the others, a replay follows."""
@@ -173,7 +173,7 @@ class Passes:
         if any(vote.releases for vote in votes):
             self.state.move_to(Phase.REPLAY)
             later = range(position + 1, len(self.turns))
-            self._tasks = deque(order.replay(later, self._own, begun=[position]))
+            self._tasks = deque(tasks.replay(later, self._own, begun=[position]))
         elif self.own_turn in self.awaiting(Do.FORWARD):
             self.early.before_early_turn(Between(max(vote.between for vote in votes)))
 

@@ -20,8 +20,8 @@ from seqsync.torch._split.model.meetings import Meeting
 from seqsync.torch._split.phases import Phase
 from seqsync.torch._split.turns import heap
 from seqsync.torch._split.turns.backward import BackwardPass
-from seqsync.torch._split.turns.order import Do
 from seqsync.torch._split.turns.passes import NeedsAllBatches, Passes, ScriptGradients
+from seqsync.torch._split.turns.tasks import Do
 from seqsync.torch._split.turns.turn import Turn
 from seqsync.torch._split.waiting.obstacles import ObstacleError
 

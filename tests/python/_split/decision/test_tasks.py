@@ -4,8 +4,7 @@ import itertools
 
 import pytest
 
-from seqsync.torch._split.turns import order
-from seqsync.torch._split.turns.order import Do, Task
+from seqsync.torch._split.turns.tasks import Do, Task, backward_passes, relay, replay
 
 
 def text(tasks):
@@ -25,7 +24,7 @@ def text(tasks):
     ],
 )
 def test_a_relay(turns, own, expected):
-    assert text(order.relay(range(turns), own)) == expected
+    assert text(relay(range(turns), own)) == expected
 
 
 @pytest.mark.parametrize(
@@ -50,18 +49,18 @@ def test_a_relay(turns, own, expected):
     ],
 )
 def test_a_replay(turns, own, begun, expected):
-    assert text(order.replay(turns, own, begun)) == expected
+    assert text(replay(turns, own, begun)) == expected
 
 
 def test_a_further_backward_pass():
-    assert text(order.backward_passes(range(2))) == "meet, backward A, backward B"
+    assert text(backward_passes(range(2))) == "meet, backward A, backward B"
 
 
 def with_release(turns, own, released):
     """Returns the tasks of a relay whose vote on the turn `released` ends it."""
-    relay = list(order.relay(range(turns), own))
-    end = relay.index(Task(Do.VOTE, released)) + 1
-    return [*relay[:end], *order.replay(range(released + 1, turns), own, [released])]
+    relayed = list(relay(range(turns), own))
+    end = relayed.index(Task(Do.VOTE, released)) + 1
+    return [*relayed[:end], *replay(range(released + 1, turns), own, [released])]
 
 
 @pytest.mark.parametrize("turns", range(1, 6))
