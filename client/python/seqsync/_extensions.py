@@ -27,6 +27,25 @@ TRITON = "a Triton kernel"  # its name in messages
 # It gets a function's name, the function and its arguments. See _sharded/interop/native.py.
 run_on_plain_tensors: Function | None = None
 
+# Only SEQSYNC_SPLIT=single sets these; see `follow_functions`.
+original_apply: Any = None
+apply_function: Function | None = None  # It gets the class and the arguments.
+first_kernels: set[str] = set()  # that PyTorch has registered itself
+
+
+def follow_functions(torch: ModuleType) -> None:
+    """Patches `Function.apply` before a library or the script can keep an alias of it."""
+    global original_apply
+    original_apply = vars(torch.autograd.Function)["apply"]
+
+    def apply(cls: type, /, *args: Any, **kwargs: Any) -> Any:
+        if apply_function:
+            return apply_function(cls, *args, **kwargs)
+        return original_apply.__get__(None, cls)(*args, **kwargs)
+
+    _patches.function_apply.replace(classmethod(apply))
+    first_kernels.update(_patches.registered_kernels())
+
 
 def install(torch: ModuleType) -> None:
     """Wraps `to_dlpack`, Triton's launches, and each C++ extension that is loaded from now on."""
@@ -40,11 +59,6 @@ def call(name: str, function: Function, /, *args: Any, **kwargs: Any) -> Any:
     if run_on_plain_tensors is None:
         return function(*args, **kwargs)
     return run_on_plain_tensors(name, function, args, kwargs)
-
-
-def has_kernels(variables: dict[str, Any]) -> bool:
-    """Returns whether the module with these `variables` has a native function for tensors."""
-    return _Unbound in map(type, list(variables.values()))
 
 
 def _launcher(original: Function, kernel: object, grid: object) -> Function:

@@ -26,7 +26,7 @@ def split_head() -> None:
         terms = ["n*", "**", "*", *("n" + "*" * (getattr(x, "ndim", 1) - 1) for x in args[3:])]
         given = (term for term, x in zip(terms, args, strict=True) if isinstance(x, Tensor))
         pattern = f"{','.join(given)} -> n..."
-        return seqsync.torch.register_rule(lambda *x: function.apply(*x), pattern)(*args)
+        return seqsync.torch.register_rule(function.apply, pattern)(*args)
 
     if function is not None:
         seqsync.torch.register_rule(function, on_parts)

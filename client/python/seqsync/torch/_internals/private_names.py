@@ -291,7 +291,21 @@ DDP_BROADCASTS = Feature(
     fallback="such a call runs whole",
 )
 
-HELPERS = Feature("SEQSYNC_SPLIT=single", {"torch.nn.Module": "_apply"})
+SINGLE = Feature(
+    "SEQSYNC_SPLIT=single",
+    {
+        "torch.Tensor": "_make_subclass",
+        "torch.UntypedStorage": "_new_with_weak_ptr",
+        "torch.nn.Module": "_apply",
+        "torch.library": "_impls",
+        "torch._library.custom_ops": "OPDEFS",
+        "torch.utils.checkpoint": "_StopRecomputationError",
+    },
+    attributes={
+        "torch.utils.checkpoint._CheckpointFrame": "weak_holders early_stop",
+        "torch._library.custom_ops.CustomOpDef": "_init_fn",
+    },
+)
 
 PROFILER = Feature(
     "profiling",

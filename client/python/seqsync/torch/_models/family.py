@@ -9,6 +9,7 @@ from torch import nn
 from seqsync.torch._models.adapter_state import AdapterState
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.wrap import Args, Kwargs, Wrapping
+from seqsync.torch._sharded.call import Scope
 
 
 class Hints(NamedTuple):
@@ -31,6 +32,10 @@ class Family:
     def forward(self, model: nn.Module, args: Args, kwargs: Kwargs, hints: Hints) -> Wrapping:
         """Runs the model inside a split call."""
         return (yield args, kwargs)
+
+    def plain_scope(self, model: nn.Module, inputs: Inputs) -> Scope | None:
+        """Returns the scope for a call that needs none of `prepare`, and skips no padding."""
+        return None
 
     def uses_cache(self, inputs: Inputs) -> bool:
         """Returns whether a call passes a KV cache or asks for one."""

@@ -74,7 +74,7 @@ _NEED_MEMORY = {
 }
 
 
-class _Entry(NamedTuple):
+class Entry(NamedTuple):
     """What the tables say about an operator."""
 
     name: str
@@ -86,7 +86,7 @@ class _Entry(NamedTuple):
 
 def on_function(func: Function, args: Sequence[object], kwargs: Kwargs) -> Any:
     """Finds the rule of `func`, and returns the result of the call."""
-    entry = _look_up(func)
+    entry = look_up(func)
     replaced = unpatched.replaced_by(func) if entry.may_be_patch else None
     if replaced:
         with _patches.original_function(*replaced):
@@ -109,21 +109,21 @@ def on_function(func: Function, args: Sequence[object], kwargs: Kwargs) -> Any:
 
 
 @functools.lru_cache(4096)
-def _look_up(func: Any) -> _Entry:
+def look_up(func: Any) -> Entry:
     """Finds an operator by its name, so that `torch.sum` and `Tensor.sum` share one rule."""
     name = getattr(func, "__name__", None) or str(func)
     if name in ("__get__", "__set__"):  # reading `x.data` is "data", and setting it is "data="
         attribute = getattr(func.__self__, "fget", func.__self__).__name__
         name = attribute if name == "__get__" else f"{attribute}="
-        return _Entry(name, BY_NAME.get(name), name == "data=", QUERIES.get(name))
+        return Entry(name, BY_NAME.get(name), name == "data=", QUERIES.get(name))
     if unpatched.may_be_patch(func):
-        return _Entry(name, may_be_patch=True)
+        return Entry(name, may_be_patch=True)
     if not is_builtin(func):  # its name says nothing about what it does
-        return _Entry(name, table.rule_of(func))
+        return Entry(name, table.rule_of(func))
     rule = BY_NAME.get(name)
     if rule is None and is_pointwise(name):
         rule = POINTWISE
-    return _Entry(name, rule, works_in_place(name), QUERIES.get(name))
+    return Entry(name, rule, works_in_place(name), QUERIES.get(name))
 
 
 def dispatch(

@@ -79,7 +79,7 @@ def is_saved_result(x: Tensor) -> bool:
         seen.add(node)
         kind = type(node)
         is_custom = isinstance(node, BackwardCFunction)
-        if kind.__name__ == "_LinearBackward" or (not is_custom and _MOVES.match(kind.__name__)):
+        if kind.__name__ == "LinearMapBackward" or (not is_custom and _MOVES.match(kind.__name__)):
             pending += [earlier for earlier, _ in node.next_functions]
         elif compat.saves_result(node) or (is_custom and x.ndim):
             return True

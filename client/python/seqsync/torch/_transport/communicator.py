@@ -388,6 +388,18 @@ def abort_all() -> None:
     nccl_bytes.clear()
 
 
+def failure() -> Error | None:
+    """Returns the error of a collective that has not ended, if there is one."""
+    failures = (links.watch.failure for links in list(_open.values()) if links)
+    return next(filter(None, failures), None)
+
+
+def forget_all() -> None:
+    """Follows `abort_all`, so that later jobs may have other processes as their ranks."""
+    _inherited.extend(_open.values())
+    _open.clear()
+
+
 def _take_nccl_backends() -> list[Any]:
     backends = [_backends.pop(key) for key in list(_backends) if key[0] == "cuda"]
     _inherited.extend(backends)

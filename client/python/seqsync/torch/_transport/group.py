@@ -23,7 +23,7 @@ from seqsync.torch._transport.base import Transport
 register_hook: Callable[..., Any] = Tensor.register_hook
 
 
-class _Linear(torch.autograd.Function):
+class LinearMap(torch.autograd.Function):
     """A linear map, given with its adjoint."""
 
     @staticmethod
@@ -41,7 +41,7 @@ class _Linear(torch.autograd.Function):
 def linear_map(
     x: Tensor, apply: Callable[[Tensor], Tensor], adjoint: Callable[[Tensor], Tensor]
 ) -> Tensor:
-    result: Tensor = raw_apply(_Linear)(x, apply, adjoint)
+    result: Tensor = raw_apply(LinearMap)(x, apply, adjoint)
     return result
 
 

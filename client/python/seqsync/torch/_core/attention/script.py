@@ -2,9 +2,9 @@
 
 That is plain Ulysses, and for a head group of one rank no exchange at all:
 
-    q, k, v = _ToHeads.apply(q, k, v, site)    # all tokens of the head group, this rank's heads
+    q, k, v = ToHeads.apply(q, k, v, site)    # all tokens of the head group, this rank's heads
     out = script(q, k, v, sinks, sequences)    # under autograd, with any kernel and option
-    out = _ToTokens.apply(out, site)           # this rank's tokens, all heads
+    out = ToTokens.apply(out, site)           # this rank's tokens, all heads
 """
 
 from __future__ import annotations
@@ -203,7 +203,7 @@ class ScriptSite:
         site = self._exchange
         if self._moves:
             q, k, v = (site.step.layout.move(x, site.planned) for x in (q, k, v))
-        q, k, v = _ToHeads.apply(site, q, k, v)
+        q, k, v = ToHeads.apply(site, q, k, v)
         if sinks is not None:
             sinks = site.local_sinks(sinks)
         function = script.run  # a selective checkpoint sees its kernels itself
@@ -213,7 +213,7 @@ class ScriptSite:
             out, kernel = function(site, q, k, v, sinks, self._sequences)
         else:
             out, kernel = _without_heads(q, sinks, site.layer), None
-        out = _ToTokens.apply(site, out)
+        out = ToTokens.apply(site, out)
         if self._moves:
             out = site.planned.move(out, site.step.layout)
         return out, kernel
@@ -225,7 +225,7 @@ def _without_heads(q: Tensor, sinks: Tensor | None, layer: Layer) -> Tensor:
     return out if sinks is None else out + sinks[:, None]
 
 
-class _ToHeads(torch.autograd.Function):
+class ToHeads(torch.autograd.Function):
     @staticmethod
     @unrecorded
     @ranged("attention")
@@ -250,7 +250,7 @@ def _gradients_to_tokens(site: DeviceSite, *grads: Tensor) -> tuple[Tensor, ...]
     return site.gradients_to_tokens([padded(x, width) for x in grads])
 
 
-class _ToTokens(torch.autograd.Function):
+class ToTokens(torch.autograd.Function):
     @staticmethod
     @unrecorded
     @ranged("attention")

@@ -58,16 +58,19 @@ class _Overlay(types.SimpleNamespace):
         return getattr(self.base, name)
 
 
+def layers_of(model: nn.Module) -> list[nn.Module]:
+    return [x for x in model.modules() if isinstance(x, _MODULES)]
+
+
 def prepare(model: nn.Module) -> None:
-    for module in model.modules():
-        if isinstance(module, _MODULES):
-            wrap.wrap(module, as_in_one_process)
+    for module in layers_of(model):
+        wrap.wrap(module, as_in_one_process)
 
 
 @pickles.named("as_in_one_process")
 def as_in_one_process(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     """Wraps `forward`."""
-    if not (running.call or running.turn) or not _may_take_fast_path(module):
+    if not (running.call or running.turn) or not may_take_fast_path(module):
         return (yield args, kwargs)
     # Any function mode turns the fast path off, but one process has only those of the script.
     if not all(map(_is_of_seqsync, compat.function_modes())):
@@ -90,7 +93,7 @@ def as_in_one_process(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping
 
 def _from_subclass(module: nn.Module, stock: Method, /, *args: object, **kwargs: object) -> object:
     """Takes the place of PyTorch's `forward`, which that of a subclass may call."""
-    if not (running.call or running.turn) or not _may_take_fast_path(module):
+    if not (running.call or running.turn) or not may_take_fast_path(module):
         return stock(module, *args, **kwargs)
     return _run(module, stock, functools.partial(stock, module), args, kwargs)
 
@@ -116,13 +119,13 @@ def _run(module: Any, stock: Method | None, forward: Method, args: Args, kwargs:
 @wrap.in_graphs(as_in_one_process)
 def _in_graph(module: nn.Module, forward: Method, args: Args, kwargs: Kwargs) -> object:
     """A traced encoder keeps its padding. So it must stay out of a graph that only tiles need."""
-    if isinstance(module, nn.TransformerEncoder) and _may_take_fast_path(module):
+    if isinstance(module, nn.TransformerEncoder) and may_take_fast_path(module):
         if running.call is not None and running.call.runtime.tile_tokens:
             return NotImplemented
     return forward(*args, **kwargs)
 
 
-def _may_take_fast_path(module: Any) -> bool:
+def may_take_fast_path(module: Any) -> bool:
     """Rules out the usual cases, such as training. PyTorch's own code decides the others."""
     if torch.is_autocast_enabled() or not torch.backends.mha.get_fastpath_enabled():
         return False

@@ -122,7 +122,7 @@ def on_rows(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
 
 def _run(module: nn.Module, args: Args, kwargs: Kwargs) -> Wrapping:
     call = running.call
-    if call is None or is_bypassed() or not tensors_in([args, kwargs], []):
+    if call is None or Sharded.leader or is_bypassed() or not tensors_in([args, kwargs], []):
         return (yield args, kwargs)
     kwargs = _in_order_of_parameters(module, kwargs)
     tensors = tensors_in([args, kwargs], [])

@@ -23,7 +23,7 @@ from torch import Tensor
 from seqsync import _patches
 from seqsync.errors import Error
 from seqsync.torch._internals import compat, dynamo_nodes
-from seqsync.torch._sharded.call import agreed
+from seqsync.torch._sharded.call import agreed, running
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.interop import functions
 from seqsync.torch._sharded.interop.entry import entered
@@ -49,6 +49,9 @@ T = TypeVar("T", bound=Callable[..., Any])
 _PATTERN = re.compile(rf"{TERM}(,{TERM})*->{TERM}(,{TERM})*")
 
 
+given: dict[Any, str | Callable[..., Any]] = {}  # the rules of `BY_TARGET`, as the script has them
+
+
 def local_part(x: Tensor) -> Tensor:
     """Returns this rank's shard of a tensor from a parallelized model, without communication.
 
@@ -67,6 +70,8 @@ def local_part(x: Tensor) -> Tensor:
         )
         model(**next(iter(loader)))
     """
+    if Sharded.leader:  # The script is one process, which has all tokens.
+        return whole(x)
     x = stored.unwrap(x)
     if type(x) is not Sharded:
         return x
@@ -131,12 +136,14 @@ def register(function: T, rule: str | Callable[..., Any]) -> T:
         if not issubclass(function, torch.autograd.Function):
             raise Error(f"{function.__name__} is no torch.autograd.Function; pass a function")
         BY_TARGET[function] = own
+        given[function] = rule
         _patches.apply_aliases(BY_TARGET.get)
         return cast(T, function)
     if type(function).__module__.startswith("torch."):
         BY_TARGET.update(dict.fromkeys(compat.overloads_of(function), own))
+        given.update(dict.fromkeys(compat.overloads_of(function), rule))
         return function
-    return cast(T, _dispatching(function, own))
+    return cast(T, _dispatching(function, own, rule))
 
 
 def _register_checkpoint(function: object) -> None:
@@ -144,11 +151,14 @@ def _register_checkpoint(function: object) -> None:
         raise Error(f'the rule "checkpoint" is for a torch.autograd.Function, not for {function}')
     functions.install()
     BY_TARGET.pop(function, None)
+    given.pop(function, None)
     known.registered.add(function)
     _patches.apply_aliases(known.is_checkpoint)
 
 
-def _dispatching(function: Callable[..., object], rule: Rule) -> Callable[..., object]:
+def _dispatching(
+    function: Callable[..., object], rule: Rule, given_rule: object
+) -> Callable[..., object]:
     """Wraps a Python function, so that it is dispatched as one operator with `rule`."""
 
     def plain(*args: object, **kwargs: object) -> object:
@@ -157,6 +167,8 @@ def _dispatching(function: Callable[..., object], rule: Rule) -> Callable[..., o
 
     @compat.uncompiled
     def by_rule(args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        if Sharded.leader and not running.is_agreed:
+            return Sharded.leader.run_kernel(register, function, given_rule, function, args, kwargs)
         return dispatch(plain, args, kwargs, getattr(function, "__name__", "function"), rule)
 
     @functools.wraps(function)

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.autograd import Function
 from torch.autograd.function import BackwardCFunction
 
-from seqsync import _packages, _patches
+from seqsync import _extensions, _packages, _patches
 from seqsync.torch._internals import compat, tree
 from seqsync.torch._sharded import operand_log
 from seqsync.torch._sharded.call import SplitCall, is_bypassed, running
@@ -60,10 +60,17 @@ def install() -> None:
     This changes nothing for code that has no sharded tensor and runs outside a split call.
     """
     _patches.function_apply.replace(classmethod(apply))
+    _extensions.apply_function = apply
     _patches.apply_aliases(lambda cls: table.rule_of(cls) or known.is_checkpoint(cls))
-    _patches.checkpoint_frames(checkpoints.Recomputed, compat.raw_apply)
+    _patches.checkpoint_frames(_recomputed, compat.raw_apply)
     if not compat.GUARDS_STORAGE:
         _patches.data_assignment(check_data_assignment, compat.never_begins_graph)
+
+
+def _recomputed(function: Callable[..., object]) -> Any:
+    if Sharded.leader and not running.is_agreed:
+        return Sharded.leader.recomputed(function)
+    return checkpoints.Recomputed(function)
 
 
 def follow_checkpoints(model: nn.Module) -> None:
@@ -75,6 +82,8 @@ def follow_checkpoints(model: nn.Module) -> None:
 
 def apply(cls: type[Function], /, *args: object, **kwargs: object) -> object:
     """Replaces `torch.autograd.Function.apply`."""
+    if Sharded.leader and not running.is_agreed:
+        return Sharded.leader.apply(cls, args, kwargs)
     is_own = str(cls.__module__).startswith("seqsync.")
     if not is_own and any(isinstance(x, Uncomputed) for x in args):  # a kernel needs their memory
         is_identity = f"{cls.__module__}.{cls.__qualname__}" in compat.IDENTITY_FUNCTIONS
@@ -128,7 +137,7 @@ def _apply_by_rule(
     rule = BY_TARGET.get(cls) or table.rule_of(cls)
     if log := operand_log.current():
         log.add(cls.__name__, (*args, *kwargs.values()))
-    if running.call and args and _is_body(args[0], f"{cls.__module__}.{cls.__qualname__}"):
+    if running.call and args and is_body(args[0], f"{cls.__module__}.{cls.__qualname__}"):
         # Only the route below notices a write to the gathered view of a split tensor.
         has_gathered_view = any(is_tracked(x) and not is_split(x) for x in operands)
         if not (rule or has_gathered_view or is_bypassed()):
@@ -164,7 +173,7 @@ def run_by_rule(
     return _FunctionCall(function.__name__, function, operands).run(args, kwargs, rule)
 
 
-def _is_body(argument: object, function_name: str) -> bool:
+def is_body(argument: object, function_name: str) -> bool:
     """Whether the first argument of a custom function is code that the function will call."""
     if isinstance(argument, nn.Module):
         return "checkpoint" in function_name.lower()

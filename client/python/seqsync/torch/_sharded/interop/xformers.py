@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from seqsync import _patches
 from seqsync.torch._internals import compat, dynamo_nodes
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.dispatch import dispatch
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.kernels import table
@@ -40,7 +41,10 @@ def _patch(module: ModuleType) -> None:
     _patches.xformers_attention(module, functools.partial(_intercepting, module))
 
 
-def _intercepting(module: ModuleType, original: _Attention) -> _Attention:
+def by_fields(original: _Attention, module_name: str) -> _Attention:
+    """Returns a function that takes the fields of `Inputs`, and dispatches them."""
+    module = sys.modules[module_name]
+
     def memory_efficient_attention(
         query: Tensor, bias: Tensor | None, mask: Bias, dropout_p: float, op: object, **fields: Any
     ) -> object:
@@ -51,21 +55,37 @@ def _intercepting(module: ModuleType, original: _Attention) -> _Attention:
     def apply(op: Op) -> object:
         return table.apply_entries(memory_efficient_attention, table.ENTRIES[NAME], op)
 
+    return functools.partial(_dispatch_fields, memory_efficient_attention, Rule(apply, "own"))
+
+
+def _intercepting(module: ModuleType, original: _Attention) -> _Attention:
+    by_rule = by_fields(original, module.__name__)
+
+    def plain(op: object, **fields: Any) -> object:
+        return original(module.Inputs(**fields), op=op)
+
+    @compat.uncompiled
+    def run(inputs: Any, op: object) -> object:
+        fields = {field.name: getattr(inputs, field.name) for field in dataclasses.fields(inputs)}
+        if Sharded.leader and not running.is_agreed:
+            kernel = by_fields, original, module.__name__, plain
+            return Sharded.leader.run_kernel(*kernel, (op,), fields)
+        return by_rule(op, **fields)
+
     def intercept(inp: Any, op: object = None) -> object:
         if torch.compiler.is_dynamo_compiling():  # see compiled/special_calls.py
             return original(inp, op=op)
         if Sharded not in (type(inp.query), type(inp.key), type(inp.value)):
             return original(inp, op=op)
-        return _dispatch_fields(memory_efficient_attention, Rule(apply, "own"), inp, op)
+        return run(inp, op)
 
-    intercept.__name__ = memory_efficient_attention.__name__
+    intercept.__name__ = "memory_efficient_attention"
+    vars(intercept)["__wrapped__"] = original
     dynamo_nodes.trace_as_operator(intercept)
     return intercept
 
 
-@compat.uncompiled
-def _dispatch_fields(function: _Attention, rule: Rule, inputs: Any, op: object) -> object:
-    fields = {field.name: getattr(inputs, field.name) for field in dataclasses.fields(inputs)}
+def _dispatch_fields(function: _Attention, rule: Rule, op: object, **fields: Any) -> object:
     query = fields.pop("query")
     bias, mask = _separate_bias(fields.pop("attn_bias"))
     dropout = fields.pop("p")

@@ -20,11 +20,13 @@ import torch
 from seqsync import _patches
 from seqsync._patching import after_import
 from seqsync.torch._internals import compat, dynamo_nodes
+from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.interop import functions
 from seqsync.torch._sharded.kernels import table
 from seqsync.torch._sharded.operators import Op, Rule
+from seqsync.torch._sharded.tensor import Sharded
 
-_PACKAGES = "fastvideo_kernel sageattention sageattn3 spas_sage_attn st_attn vsa".split()
+PACKAGES = "fastvideo_kernel sageattention sageattn3 spas_sage_attn st_attn vsa".split()
 # The Hub names a package after the library and a hash, or after the hash alone.
 _HUB_PACKAGE = re.compile("sage_attention|(sage_attention_)?[0-9a-f]{8,}")
 
@@ -42,7 +44,7 @@ def install() -> None:
 @functools.cache
 def _watch_imports() -> None:
     """A model may import its kernel in `forward`."""
-    for package in _PACKAGES:
+    for package in PACKAGES:
         after_import(package, lambda module: _patch_libraries())
 
 
@@ -55,7 +57,7 @@ def _patch_libraries_once(module_count: int) -> None:
 def _patch_libraries() -> None:
     for name, module in sys.modules.copy().items():
         package, _, _ = name.partition(".")
-        if package in _PACKAGES or _HUB_PACKAGE.fullmatch(package):
+        if package in PACKAGES or _HUB_PACKAGE.fullmatch(package):
             _patch_module(name, module)
 
 
@@ -72,10 +74,10 @@ def _patch_module(module_name: str, module: ModuleType) -> None:
         # A script may have put its own function there, of which the entry says nothing.
         is_own = function.__globals__ is namespace and function.__name__ == attribute
         if is_own and not function.__closure__:
-            _patches.kernel_function(function, functools.partial(_intercepting, key))
+            _patches.kernel_function(function, functools.partial(intercepting, key=key))
 
 
-def _intercepting(key: str, original: _Kernel) -> _Kernel:
+def intercepting(original: _Kernel, key: str) -> _Kernel:
     _originals.add(original)
 
     def apply(op: Op) -> object:
@@ -83,6 +85,8 @@ def _intercepting(key: str, original: _Kernel) -> _Kernel:
 
     @compat.uncompiled
     def by_rule(args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        if Sharded.leader and not running.is_agreed:
+            return Sharded.leader.run_kernel(intercepting, original, key, original, args, kwargs)
         return functions.run_by_rule(original, args, kwargs, Rule(apply, "own"))
 
     def intercept(*args: object, **kwargs: object) -> object:

@@ -75,13 +75,13 @@ def rule_of(kernel: object) -> Rule | None:
     name = name_of(kernel)
     if name not in ENTRIES:
         return None
-    if isinstance(kernel, type) and not _is_in_library(kernel.__module__):
+    if isinstance(kernel, type) and not is_in_library(kernel.__module__):
         return None
     return Rule(lambda op: apply_entries(kernel, ENTRIES[name], op), "own")
 
 
 @functools.lru_cache(1024)
-def _is_in_library(module: str) -> bool:
+def is_in_library(module: str) -> bool:
     """A model may have its own `layernorm.LayerNormFunction`, which mixes other axes.
 
     The Hub names a package after the library and a hash, as in "flash_attn3_9f3c1a2b", or after the
@@ -91,6 +91,11 @@ def _is_in_library(module: str) -> bool:
     if _HASH.fullmatch(package):
         return True
     return any(re.search(rf"(?<![a-z]){name}(?![a-z])", module) for name in _LIBRARIES)
+
+
+def is_from_hub(package: str) -> bool:
+    """Returns whether the name of a package ends in a hash. See `is_in_library`."""
+    return bool(_HASH.fullmatch(package.rpartition("_")[2]))
 
 
 def apply_entries(kernel: Any, entries: Sequence[Entry], op: Op) -> object:

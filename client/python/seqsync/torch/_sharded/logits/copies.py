@@ -16,6 +16,8 @@ from torch.utils.weak import TensorWeakRef
 
 from seqsync.torch._internals import compat
 
+_NUMBER = "_seqsync_weight"
+
 
 class WeightCopies:
     """Remembers the heads that one call has used. It keeps no tensor alive."""
@@ -46,9 +48,15 @@ class WeightCopies:
         return copy
 
 
+def mark_weight(x: Tensor, number: int) -> Tensor:
+    """Under `single`, each use of a frozen weight is a new tensor. It has the weight's `number`."""
+    vars(x)[_NUMBER] = number
+    return x
+
+
 def _key_of(weight: Tensor) -> Hashable | None:
     """Identifies a parameter, or a view of one as FSDP1 makes it. A computed weight has no key."""
     base = weight if isinstance(weight, nn.Parameter) else compat.base_of(weight)
     if not isinstance(base, nn.Parameter):
-        return None
+        return vars(weight).get(_NUMBER)
     return id(base), weight.shape, weight.stride(), weight.storage_offset()

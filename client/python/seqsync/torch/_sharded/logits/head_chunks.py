@@ -67,7 +67,7 @@ def _chunks_of(rows: Tensor, weight: Tensor) -> list[slice]:
     return [slice(first, first + size) for first in range(0, max(len(rows), 1), size)]
 
 
-class _Chunks(torch.autograd.Function):
+class Chunks(torch.autograd.Function):
     """Implements `run` and, without a `function`, `stand_in`."""
 
     @staticmethod
@@ -185,4 +185,4 @@ def accumulate(
         grad_bias += grad_logits.sum(0, dtype=grad_bias.dtype)
 
 
-_apply: Callable[..., Tensor] = compat.raw_apply(_Chunks)
+_apply: Callable[..., Tensor] = compat.raw_apply(Chunks)

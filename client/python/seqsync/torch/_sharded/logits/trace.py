@@ -78,7 +78,7 @@ def _with_current_autocast(use: Use | None, device: torch.device) -> Use | None:
     return run
 
 
-class _Switch(torch.autograd.Function):
+class Switch(torch.autograd.Function):
     """Returns `result`. The gradient goes to `anchor` instead if the logits are observed."""
 
     @staticmethod
@@ -110,4 +110,4 @@ def _gradient_of_logits(trace: Trace, use: Use, grad: Tensor) -> Tensor:
     return grad_logits
 
 
-_switch: Callable[..., Tensor] = compat.raw_apply(_Switch)
+_switch: Callable[..., Tensor] = compat.raw_apply(Switch)

@@ -69,9 +69,15 @@ class _Operand(NamedTuple):
 
 
 def apply(
-    call: SplitCall, identity: Callable[..., Any], tensors: Sequence[Tensor]
+    call: SplitCall,
+    identity: Callable[..., Any],
+    tensors: Sequence[Tensor],
+    run_hook: Callable[..., Gradients | None] | None = None,
 ) -> tuple[Tensor, ...]:
-    """Returns `identity(*tensors)`, on whose node PyTorch is about to register a hook."""
+    """Returns `identity(*tensors)`, on whose node PyTorch is about to register a hook.
+
+    `run_hook` takes the place of `run`.
+    """
     checkpoints.agree_on_layouts(_outside_call(tensors))
     # A tensor without a gradient goes around the function, so a deferred mask stays deferred.
     passed = [_with_values(x) if x.requires_grad else _scalar_like(x) for x in tensors]
@@ -82,7 +88,8 @@ def apply(
         for x, y, spec in zip(tensors, passed, specs, strict=True)
     ]
     node = next(y.grad_fn for y in plain_outputs if y.grad_fn)
-    node.register_hook = functools.partial(_register, weakref.ref(node), call, operands)
+    run_with_operands = functools.partial(run_hook or run, call, operands)
+    node.register_hook = functools.partial(_register, weakref.ref(node), run_with_operands)
 
     outputs = checkpoints.rewrap(plain_outputs, specs)
     reads.share(_outside_call(outputs))
@@ -103,18 +110,21 @@ def _scalar_like(x: Tensor) -> Tensor:
     return torch.empty((), dtype=x.dtype, device=x.device)
 
 
-def _register(
-    reference: weakref.ref[Any], call: SplitCall, operands: list[_Operand], hook: NodeHook
-) -> object:
+def _register(reference: weakref.ref[Any], run_hook: Callable[..., Any], hook: NodeHook) -> object:
     """Stands in for the node's own `register_hook`."""
     node: Any = reference()
     del node.register_hook
-    return node.register_hook(functools.partial(_run, call, operands, hook))
+    return node.register_hook(functools.partial(run_hook, hook))
 
 
 @compat.uncompiled
-def _run(
-    call: SplitCall, operands: list[_Operand], hook: NodeHook, local: Gradients, incoming: Gradients
+def run(
+    call: SplitCall,
+    operands: list[_Operand],
+    hook: NodeHook,
+    local: Gradients,
+    incoming: Gradients,
+    call_hook: Callable[..., Gradients] | None = None,
 ) -> Gradients | None:
     """Calls `hook`. `incoming` equals `local`, but has None where autograd has filled in zeros."""
     call.enter_backward()
@@ -126,7 +136,7 @@ def _run(
             )
         given = tuple(None if x is None else y for x, y in zip(incoming, grads, strict=True))
         versions = list(map(version_of, grads))
-        results = _call_hook(call, hook, grads, given)
+        results = (call_hook or _call_hook)(call, hook, grads, given)
 
         changed = list(local)
         for i, (operand, result) in enumerate(zip(operands, results, strict=True)):

@@ -35,7 +35,12 @@ def _name(cls: type[Function]) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
-def run(cls: type[Function], args: tuple[Any, ...], kwargs: dict[str, object]) -> object:
+def run(
+    cls: type[Function],
+    args: tuple[Any, ...],
+    kwargs: dict[str, object],
+    run_reentrant: Callable[..., object] = checkpoints.run_reentrant,
+) -> object:
     """Returns `cls.apply(*args, **kwargs)`."""
     apply = functools.partial(compat.raw_apply(cls), **kwargs)
     if not (args and callable(args[0])):
@@ -44,17 +49,21 @@ def run(cls: type[Function], args: tuple[Any, ...], kwargs: dict[str, object]) -
             "that it runs"
         )
     if _name(cls) == _DEEPSPEED:
-        return _run_deepspeed(apply, *args)
+        return _run_deepspeed(run_reentrant, apply, *args)
     if not checkpoints.is_reentrant(cls):
-        return checkpoints.run_reentrant(apply, *args)
+        return run_reentrant(apply, *args)
     function, preserve_rng_state, *inputs = args
-    return checkpoints.run_reentrant(
+    return run_reentrant(
         lambda body, *saved: apply(body, preserve_rng_state, *saved), function, *inputs
     )
 
 
 def _run_deepspeed(
-    apply: Callable[..., object], function: Callable[..., Any], outputs: list[object], *args: object
+    run_reentrant: Callable[..., object],
+    apply: Callable[..., object],
+    function: Callable[..., Any],
+    outputs: list[object],
+    *args: object,
 ) -> object:
     """DeepSpeed takes the results from the list `outputs`, since some may be no tensors."""
 
@@ -67,6 +76,6 @@ def _run_deepspeed(
         apply(body, shards, *saved)
         return tuple(shards)
 
-    results: Any = checkpoints.run_reentrant(apply_to_shards, as_tuple, *args)
+    results: Any = run_reentrant(apply_to_shards, as_tuple, *args)
     outputs.extend(results)
     return tuple(x for x in results if isinstance(x, Tensor))

@@ -42,7 +42,7 @@ def observing(measurement: Measurement | None) -> Iterator[None]:
     entry = Sharded.on_function
     measuring.current = measurement
     if measurement:
-        Sharded.on_function = staticmethod(_on_function)
+        Sharded.on_function = staticmethod(on_function)
     try:
         yield
     finally:
@@ -52,7 +52,7 @@ def observing(measurement: Measurement | None) -> Iterator[None]:
 
 
 @compat.uncompiled
-def _on_function(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+def on_function(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     name = getattr(func, "__name__", "an operator")
     if name == "multi_head_attention_forward":  # it is several operators in one process too
         return dispatch.on_function(func, args, kwargs)

@@ -29,7 +29,7 @@ class HaloConvolution(NamedTuple):
         joined = foreign.mark_covered(self.route.join(shard, arrived, self.axis))
         if not _saves_input_as_is(joined, weight):
             return self.func(joined, weight, bias, **self.options)
-        result: Tensor = raw_apply(_JoinAgain)(joined, weight, bias, shard, arrived, self)
+        result: Tensor = raw_apply(JoinAgain)(joined, weight, bias, shard, arrived, self)
         return result
 
 
@@ -41,7 +41,7 @@ def _saves_input_as_is(x: Tensor, weight: Tensor) -> bool:
     return x.is_floating_point() and type(weight) in (Tensor, nn.Parameter)
 
 
-class _JoinAgain(torch.autograd.Function):
+class JoinAgain(torch.autograd.Function):
     @staticmethod
     def forward(
         ctx: Any,

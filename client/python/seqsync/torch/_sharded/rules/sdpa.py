@@ -83,11 +83,11 @@ def attention(op: Op) -> object:
     return _by_labels(op, q, k, v, mask, options)
 
 
-class _SdpaCall(Sdpa):
+class SdpaCall(Sdpa):
     """The script's call, with its options but for the mask."""
 
-    def __init__(self, op: Op, options: _Options, has_dense_mask: bool) -> None:
-        self._function = op.func
+    def __init__(self, function: Function, options: _Options, has_dense_mask: bool) -> None:
+        self._function = function
         self._options = options
         self.has_dense_mask = has_dense_mask
 
@@ -111,7 +111,7 @@ def _by_plan(
     if not any(map(_asks_for_plan, (q, k, v))):
         return None
     dropout = options.get("dropout_p") or 0
-    script = _SdpaCall(op, options, has_dense_mask=mask is not None)
+    script = SdpaCall(op.func, options, has_dense_mask=mask is not None)
 
     def attempt() -> Tensor | None:
         keys = keys_of(op.call, mask, q.shape[TOKENS], causal=bool(options.get("is_causal")))

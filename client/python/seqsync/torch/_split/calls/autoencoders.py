@@ -7,12 +7,11 @@ treats these methods like any `forward`.
 
 from __future__ import annotations
 
-import inspect
 import weakref
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from seqsync import _patches
 from seqsync._patching import patched
@@ -27,40 +26,22 @@ from seqsync.torch._models.call.unsplit_call import has_graph
 from seqsync.torch._models.explain.record import RecordedCall
 from seqsync.torch._models.layers.module_tree import is_trainable
 from seqsync.torch._models.wrap import Args, Kwargs, Method, Wrapping
-from seqsync.torch._sharded.call import is_bypassed, running, with_options
-from seqsync.torch._sharded.tensor import from_local, to_local
+from seqsync.torch._sharded.call import with_options
+from seqsync.torch._sharded.interop import grids
 from seqsync.torch._split.calls import joining_facts
 from seqsync.torch._split.calls.joining_facts import thread
 from seqsync.torch._split.calls.routes import route
 from seqsync.torch._split.model.watched import MARK, WatchedModel
-from seqsync.torch._split.prediction.clips import Clip, MeasuredClips
+from seqsync.torch._split.prediction.clips import MeasuredClips, clip_in, describe, part_of
 from seqsync.torch._split.sending.packing import pack
 
-PARTS = {"encode": "encoder", "decode": "decoder"}  # the module that each method runs
-_MOST_COMPRESSION = 32  # of the height and the width, for a VAE that does not name its own
-
 _measured: weakref.WeakKeyDictionary[nn.Module, MeasuredClips] = weakref.WeakKeyDictionary()
-
-
-def is_video_vae(module: nn.Module) -> bool:
-    """Returns True with only one of the two parts too, since a script may delete the other."""
-    kind = type(module)
-    names = [name for name in PARTS if hasattr(kind, name)]
-    if not all(inspect.isfunction(inspect.getattr_static(kind, name)) for name in names):
-        return False
-    parts = (part_of(module, name) for name in names)
-    layers = (x for part in parts if part is not None for x in part.modules())
-    return any(isinstance(x, nn.Conv3d) for x in layers) and not compat.is_fsdp(module)
-
-
-def part_of(vae: nn.Module, method: str) -> nn.Module | None:
-    return dict(vae.named_children()).get(PARTS[method])
 
 
 def may_take_turns(vae: nn.Module, args: Args, kwargs: Kwargs) -> bool:
     """Returns whether a call has a clip on this rank's device, and seems to need no gradient."""
     inputs = _named(args, kwargs)
-    x = _clip_in(inputs)
+    x = clip_in(inputs)
     if x is None or x.is_meta or x.device != streams.device_of(x.device):
         return False
     if any(p.device != x.device for p in tree.parameters(vae)):  # A hook is going to move them.
@@ -96,7 +77,7 @@ def offer(vae: nn.Module, name: str, method: Method, args: Args, kwargs: Kwargs)
     def run_turn(**inputs: Any) -> object:
         model: WatchedModel = vars(module)[MARK]
         assert model.adapter
-        clip = _describe(module, is_decoder, inputs)
+        clip = describe(module, is_decoder, inputs)
         is_split = not model.adapter.suspended  # or it runs whole, beside the turns of others
         with with_options(must_measure=clip not in clips):
             result = wrap.run(adapter.enter, module, run_without_graph, **inputs)
@@ -111,7 +92,7 @@ def offer(vae: nn.Module, name: str, method: Method, args: Args, kwargs: Kwargs)
 
     inputs = _named(args, kwargs)
     inputs.update(is_grad_enabled=torch.is_grad_enabled(), positional=len(args))
-    clip = _describe(module, is_decoder, inputs)
+    clip = describe(module, is_decoder, inputs)
     nbytes = clips.predict(clip)
     copied = sum(x.nbytes for x in tensors_of(inputs).values())
     if nbytes / model.run.size() + copied > nbytes:  # With small tiles, a turn needs more.
@@ -125,35 +106,9 @@ def offer(vae: nn.Module, name: str, method: Method, args: Args, kwargs: Kwargs)
 
 
 def _sharded_grids(original: Method, *args: Any, **kwargs: Any) -> object:
-    """Gives each rank some rows of a grid of indices, and so of the mask that follows from it."""
-    grids: Any = original(*args, **kwargs)
-    if torch.compiler.is_dynamo_compiling() or (call := running.call) is None or is_bypassed():
-        return grids
-    if len(grids) != 2 or any(type(x) is not Tensor or x.is_floating_point() for x in grids):
-        return grids
-    rows = call.blocks(len(grids[0]))
-    return tuple(from_local(call, to_local(x, (0,), rows), (0,), rows) for x in grids)
+    return grids.split(original(*args, **kwargs), grids.rows_of)
 
 
 def _named(args: Args, kwargs: Kwargs) -> Inputs:
     """Names all arguments, which would otherwise be taken for those of `forward`."""
     return {f"argument {i}": x for i, x in enumerate(args)} | kwargs
-
-
-def _clip_in(inputs: Inputs) -> Tensor | None:
-    tensors = (x for x in inputs.values() if isinstance(x, Tensor))
-    return next((x for x in tensors if x.ndim == 5 and x.numel()), None)
-
-
-def _describe(vae: nn.Module, is_decoder: bool, inputs: Inputs) -> Clip:
-    x = _clip_in(inputs)
-    assert x is not None
-    samples, channels, frames, height, width = x.shape
-    # The public flags and numbers choose tiles, slices and the frames of a chunk.
-    numbers = ((name, value) for name, value in vars(vae).items() if isinstance(value, int))
-    settings = frozenset((name, value) for name, value in numbers if not name.startswith("_"))
-    kind = settings, channels, x.dtype, torch.is_autocast_enabled(x.device.type)
-    ratio = getattr(vae, "spatial_compression_ratio", None) if is_decoder else 1
-    ratio = ratio if isinstance(ratio, int) else _MOST_COMPRESSION
-    pixel_bytes = samples * height * width * ratio**2 * x.itemsize if frames == 1 else 0
-    return Clip(kind, (samples, frames, height * width), pixel_bytes)

@@ -11,8 +11,6 @@ call reaches routes.py like any other, and its turn then gets the owner's argume
 from __future__ import annotations
 
 import contextlib
-import functools
-import sys
 import threading
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -22,6 +20,7 @@ from torch import nn
 
 from seqsync._patching import patched
 from seqsync.errors import UnsupportedError
+from seqsync.torch._core.kernel_settings import KernelSettings
 from seqsync.torch._internals import compat
 from seqsync.torch._models import adapter
 from seqsync.torch._sharded.call import source_line
@@ -31,63 +30,6 @@ from seqsync.torch._split.model.watched import WatchedModel
 from seqsync.torch._split.sending.packing import Packed
 from seqsync.torch._split.turns import request
 from seqsync.torch._split.turns.threads import Surroundings
-
-# These settings of a whole process choose kernels and their precision. A successor follows the
-# setting that it replaces.
-_FLAGS = (
-    "torch:backends.cuda.matmul.allow_tf32",
-    "torch:backends.cuda.matmul.allow_bf16_reduced_precision_reduction",
-    "torch:backends.cuda.matmul.allow_fp16_reduced_precision_reduction",
-    "torch:backends.cuda.matmul.allow_fp16_accumulation",
-    "torch:backends.cudnn.enabled",
-    "torch:backends.cudnn.allow_tf32",
-    "torch:backends.cudnn.benchmark",
-    "torch:backends.cudnn.deterministic",
-    "torch:backends.mkldnn.enabled",
-    "torch:backends.fp32_precision",
-    "torch:backends.cuda.matmul.fp32_precision",
-    "torch:backends.cudnn.conv.fp32_precision",
-    "torch:backends.cudnn.rnn.fp32_precision",
-    "torch:backends.mkldnn.matmul.fp32_precision",
-    "torch:backends.mkldnn.conv.fp32_precision",
-    "diffusers.models.attention_dispatch:_AttentionBackendRegistry._active_backend",
-)
-
-
-class ProcessSettings(NamedTuple):
-    """Holds the settings with which a process runs its kernels."""
-
-    flags: dict[str, object]
-    is_deterministic: bool
-    has_fast_path: bool  # of `nn.MultiheadAttention`
-
-    @classmethod
-    def present(cls) -> ProcessSettings:
-        flags = {name: x for name in _FLAGS if (x := _read(name)) is not None}
-        is_deterministic = torch.are_deterministic_algorithms_enabled()
-        return cls(flags, is_deterministic, torch.backends.mha.get_fastpath_enabled())
-
-    def apply(self) -> None:
-        for name, value in self.flags.items():
-            if _read(name) not in (None, value):
-                setattr(*_place_of(name), value)
-        if self.is_deterministic != torch.are_deterministic_algorithms_enabled():
-            torch.use_deterministic_algorithms(self.is_deterministic, warn_only=True)
-        torch.backends.mha.set_fastpath_enabled(self.has_fast_path)
-
-
-def _place_of(flag: str) -> tuple[object, str]:
-    module, _, path = flag.partition(":")
-    *owners, name = path.split(".")
-    return functools.reduce(getattr, owners, sys.modules.get(module)), name
-
-
-def _read(flag: str) -> object:
-    """Returns None for a missing flag. PyTorch also hides one once its successor has been set."""
-    try:
-        return getattr(*_place_of(flag))
-    except (AttributeError, RuntimeError):
-        return None
 
 
 class CallOrder(NamedTuple):
@@ -104,7 +46,7 @@ class CallOrder(NamedTuple):
     default_device: torch.device | None
     offloads_activations: bool
     surroundings: Surroundings
-    settings: ProcessSettings
+    settings: KernelSettings
 
 
 class _Thread(threading.local):
@@ -134,7 +76,7 @@ def describe(
         default_device=_default_device(),
         offloads_activations=compat.saved_tensors_hooks() is not None,
         surroundings=Surroundings(device).for_other_process(),
-        settings=ProcessSettings.present(),
+        settings=KernelSettings.present(with_diffusers=True),
     )
 
 
@@ -161,7 +103,7 @@ def _default_device() -> torch.device | None:
 def serving(order: CallOrder, device: torch.device) -> Iterator[None]:
     """Gives this thread the owner's modes for the duration of the block."""
     with contextlib.ExitStack() as stack:
-        stack.callback(ProcessSettings.present().apply)
+        stack.callback(KernelSettings.present(with_diffusers=True).apply)
         order.settings.apply()
         stack.enter_context(torch.inference_mode(order.is_inference))
         stack.enter_context(torch.set_grad_enabled(order.has_gradients))

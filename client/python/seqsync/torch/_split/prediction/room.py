@@ -24,13 +24,17 @@ def free_bytes(device: torch.device) -> float:
     """Returns the room for a call. It waits for no GPU, and leaves the allocator's peak alone."""
     if device.type != "cuda":
         return _free_on_host()
+    step = size_of_gpu(device) / _STEPS
+    return exact_free_bytes(device) // step * step
+
+
+def exact_free_bytes(device: torch.device) -> float:
+    """Is for a GPU."""
     unused, _ = torch.cuda.mem_get_info(device)
     if torch.cuda.get_device_properties(device).is_integrated:  # CUDA counts the page cache as used
         unused = _available_on_host()
-    allowed = size_of_gpu(device)
-    usable = min(unused + allocator_bytes(device, "reserved"), allowed)
-    step = allowed / _STEPS
-    return float((usable - allocator_bytes(device, "allocated")) // step * step)
+    usable = min(unused + allocator_bytes(device, "reserved"), size_of_gpu(device))
+    return float(usable - allocator_bytes(device, "allocated"))
 
 
 def size_of_gpu(device: torch.device) -> float:

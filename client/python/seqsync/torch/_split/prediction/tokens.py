@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from seqsync.torch._core import containers
 from seqsync.torch._core.structure import tensors_of
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.call.unsplit_call import has_long_input
@@ -95,6 +96,11 @@ def is_longer_than_prompt(inputs: Inputs) -> bool:
     """Returns whether a sample among `inputs` may have more tokens than a prompt."""
     tensors = (x for x in tensors_of(inputs).values() if x.ndim > 1 and x.numel())
     return any(_size_of(x).most_tokens > PROMPT_TOKENS * len(x) for x in tensors)
+
+
+def is_cache(name: str, x: object) -> bool:
+    is_given = not (x is None or x is False or isinstance(x, Tensor))
+    return containers.is_kv_cache(x) or (is_given and ("cache" in name or "past" in name))
 
 
 def are_many(inputs: Inputs) -> bool:

@@ -1,0 +1,266 @@
+"""Finds the script's models, and takes each of their long calls along its route.
+
+The class of each module that has a stack of layers gets a check before its calls. A hook on all
+modules would slow every layer down. The modules themselves stay as they are.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from seqsync import _patches
+from seqsync._messages import format_size
+from seqsync._patching import patched
+from seqsync.errors import UnsupportedError, warn
+from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import compat, private_names, tree
+from seqsync.torch._models import adapter
+from seqsync.torch._models.arguments import Inputs, by_name
+from seqsync.torch._models.call.unsplit_call import has_long_input
+from seqsync.torch._models.layers.module_tree import has_stack, is_stack, is_trainable
+from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed, running
+from seqsync.torch._sharded.interop.entry import entered
+from seqsync.torch._sharded.operators import Kwargs
+from seqsync.torch._single import backward, decision, job, model_code, patches, split_call
+from seqsync.torch._single.decision import Decision, Model
+from seqsync.torch._single.job import Run
+from seqsync.torch._single.process import process
+from seqsync.torch._split.calls import parts
+from seqsync.torch._split.decision.fitting import PROMPT_TOKENS
+from seqsync.torch._split.prediction import clips
+from seqsync.torch._split.prediction.tokens import is_cache, is_longer_than_prompt
+from seqsync.torch._split.reporting.training import training
+
+Method = Callable[..., Any]
+
+
+class _Thread(threading.local):
+    is_in_whole_call = False  # which has decided for all modules inside it
+
+
+_thread = _Thread()
+_models = WeakIdKeyDictionary()  # each with its `Model`, once it has had a long call
+_runs: list[Run] = []  # that of this process
+
+
+def models() -> list[Model]:
+    return [model for model in list(_models.values()) if model]
+
+
+def look_at(built: list[nn.Module], run: Run) -> None:
+    """Prepares for the calls of the models among the modules that the script has `built` lately."""
+    if not _runs:
+        private_names.SINGLE.check()
+        adapter.before_parallelize.add(_before_parallelize)
+        process.device = torch.device("cuda:0" if run.has_gpus else "cpu")
+    _runs[:] = [run]
+    inner = {id(child) for module in built for child in module.children()}
+    for root in built:
+        if id(root) in inner or is_stack(root) or not has_stack(root):
+            continue
+        for module in root, *parts.backbones(root):
+            if type(module) is not nn.Sequential and parts.has_forward(module):
+                _models.setdefault(module, None)
+                _patches.module_calls(type(module), _call)
+            if clips.is_video_vae(module):
+                _models.setdefault(module, None)
+                kind: type = type(module)
+                _follow_vae(kind)
+
+
+def ignore(model: nn.Module) -> bool:
+    """Leaves `model` and its parts whole. Returns whether it has a stack of layers."""
+    for module in model.modules():
+        _models.pop(module, None)
+    return has_stack(model)
+
+
+def _before_parallelize(_: nn.Module) -> None:
+    if process.helpers:
+        raise UnsupportedError(
+            "SEQSYNC_SPLIT=single has split a call before this parallelize; unset the variable"
+        )
+    _runs[0].report_overruled()
+
+
+@functools.cache
+def _follow_vae(kind: type) -> None:
+    _patches.vae_methods.wrap(*(functools.partial(_call_vae, x) for x in clips.PARTS), of=kind)
+
+
+@compat.never_begins_graph
+def _call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+    """Takes the place of the method that runs a module's hooks and its `forward`."""
+    method = getattr(nn.Module, compat.CALL_METHOD)
+    if torch.compiler.is_dynamo_compiling():
+        return method(module, *args, **kwargs)
+    with _surroundings(module, "", args, kwargs) as split:
+        if split is None:
+            return method(module, *args, **kwargs)
+        return split(functools.partial(_in_scope, method, module, args, kwargs))
+
+
+@compat.never_begins_graph
+def _call_vae(name: str, method: Method, vae: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+    """Takes the place of `encode` or `decode`, which bypass `forward`."""
+    if torch.compiler.is_dynamo_compiling():
+        return method(vae, *args, **kwargs)
+    with _surroundings(vae, name, args, kwargs) as split:
+        if split is None:
+            return method(vae, *args, **kwargs)
+        return split(functools.partial(method, vae, *args, **kwargs))
+
+
+def _in_scope(method: Method, module: nn.Module, args: Any, kwargs: Kwargs) -> Any:
+    with _scope_of(module, args, kwargs):
+        return method(module, *args, **kwargs)
+
+
+def _scope_of(
+    module: nn.Module, args: Any, kwargs: Kwargs
+) -> contextlib.AbstractContextManager[Any]:
+    """Has a model of transformers describe its masks, instead of building them."""
+    call = running.call
+    if call is None or running.is_agreed or is_bypassed():
+        return contextlib.nullcontext()
+    scope = adapter.family_of(module).plain_scope(module, by_name(module.forward, args, kwargs))
+    return entered(call, scope) if scope else contextlib.nullcontext()
+
+
+@compat.outside_graphs
+def _surroundings(
+    module: nn.Module, vae_method: str, args: Any, kwargs: Kwargs
+) -> contextlib.AbstractContextManager[Method | None]:
+    """Returns the block for a call. It yields the function that splits the call, or else None."""
+    if running.call:
+        return _scope_of(module, args, kwargs) if not vae_method else contextlib.nullcontext()
+    if _thread.is_in_whole_call or running.is_agreed or module not in _models:
+        return contextlib.nullcontext()
+    (run,) = _runs
+    if vae_method:
+        inputs = {f"argument {i}": x for i, x in enumerate(args)} | kwargs
+    else:
+        inputs = by_name(module.forward, args, kwargs)
+    if not _is_long(run, module, vae_method, inputs) or adapter.Adapter.of_process():
+        return contextlib.nullcontext()
+    model = _models[module] = _models[module] or Model(module)
+    run.note_whole()  # The call now says itself why it is not split.
+    training.calls += 1
+    if cause := _obstacle(run, module, inputs):
+        return _whole(model, cause, warns=not compat.in_backward())
+    if vae_method and not _trains(module, inputs):
+        found = decision.decide_for_vae(run, model, module, vae_method, inputs)
+    else:
+        found = decision.decide(run, model, module, inputs)
+    return _on_route(run, model, module, inputs, found)
+
+
+def _is_long(run: Run, module: nn.Module, vae_method: str, inputs: Inputs) -> bool:
+    """Returns whether a call is worth a look. A low SEQSYNC_SPLIT_ABOVE asks for short ones too."""
+    if run.calls() == "training" and not torch.is_grad_enabled():
+        return False
+    tensors = [x for x in inputs.values() if isinstance(x, Tensor)]
+    if vae_method:
+        return clips.clip_in(inputs) is not None and not any(x.is_meta for x in tensors)
+    own = {name: x for name, x in inputs.items() if not is_cache(name, x)}
+    is_long = has_long_input if _most_whole_tokens(run) < PROMPT_TOKENS else is_longer_than_prompt
+    if not is_long(own) or any(x.is_meta for x in tensors) or _is_traced():
+        return False
+    return not parts.is_part_of_frozen_model(module) or _trains(module, inputs)
+
+
+def _is_traced() -> bool:
+    """Returns whether the call is being recorded, for a compiler or as a CUDA graph."""
+    if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
+        return True
+    return bool(torch.jit.is_tracing() or torch.compiler.is_compiling())  # type: ignore[attr-defined,no-untyped-call]
+
+
+def _trains(module: nn.Module, inputs: Inputs) -> bool:
+    if not torch.is_grad_enabled():
+        return False
+    return is_trainable(module) or any(x.requires_grad for x in tensors_of(inputs).values())
+
+
+def _most_whole_tokens(run: Run) -> int:
+    threshold = run.threshold()
+    return PROMPT_TOKENS if threshold is None else min(max(threshold, MIN_TOKENS), PROMPT_TOKENS)
+
+
+def _obstacle(run: Run, module: nn.Module, inputs: Inputs) -> str | None:
+    """Returns why a call is not split, whatever memory and time it needs."""
+    if compat.in_transform() or compat.in_forward_ad():
+        return "it is inside a forward-mode derivative or a transform of torch.func"
+    if is_bypassed() or compat.in_backward() or compat.in_checkpoint():
+        return "it is checkpointed as a whole; checkpoint its layers"
+    if unknown := patches.unknown_surroundings() or patches.replaced_kernel():
+        return f"helpers lack {unknown}"
+    devices = {x.device for x in (*tensors_of(inputs).values(), *tree.parameters(module))}
+    is_offloaded = not {"_hf_hook", "_diffusers_hook"}.isdisjoint(vars(module))
+    if process.device not in devices and not (run.has_gpus and is_offloaded):
+        return f"it computes on {min(map(str, devices))}, and the helpers do not"
+    return None
+
+
+@contextlib.contextmanager
+def _on_route(
+    run: Run, model: Model, module: nn.Module, inputs: Inputs, found: Decision
+) -> Iterator[Method | None]:
+    with contextlib.ExitStack() as stack:
+        cause = None if found.route.is_split else found.route.value
+        warns = False
+        if cause is None:
+            if backward.Passes.activity.acquire(blocking=False):
+                stack.callback(backward.Passes.activity.release)
+                cause = job.prepare(run)
+                cause = cause and f"the script has no helpers: {cause}"
+            else:
+                cause = "another thread is in a split call"
+            warns = cause is not None
+        if found.has_gradients:
+            tokens = model.limits[True].known_tokens(found.shape.sizes) if found.shape else 0
+            training.add_batch(module, tokens, is_split=cause is None)
+            model.record.add_batches(split=cause is None, whole=cause is not None)
+        if cause:
+            stack.enter_context(_whole(model, cause, warns, found))
+            yield None
+            return
+        _log(model, "is split", found.route.value, found)
+        run.note_split(model.name, run.size())
+        if compat.uses_compile() and any(map(compat.is_compiled, tree.modules(module))):
+            model_code.warn_of_compiled(model.name)
+        split = functools.partial(split_call.run, model, module, found, _most_whole_tokens(run))
+        yield compat.outside_graphs(functools.partial(split, inputs))
+
+
+@contextlib.contextmanager
+def _whole(model: Model, cause: str, warns: bool, found: Decision | None = None) -> Iterator[None]:
+    _log(model, "runs whole", cause, found)
+    if warns:
+        warn(f"{model.name} runs unsplit, since {cause}", key=cause)
+    try:
+        with patched(_thread, "is_in_whole_call", True):
+            yield
+    except torch.cuda.OutOfMemoryError as error:
+        remedy = "" if warns else "; SEQSYNC_SPLIT_ABOVE=0 splits every call"
+        error.args = (f"{error}\nseqsync: {model.name} ran whole, since {cause}{remedy}",)
+        raise
+
+
+def _log(model: Model, route: str, cause: str, found: Decision | None) -> None:
+    if os.environ.get("SEQSYNC_LOG") == "debug":
+        text = f"seqsync: {model.name} {route}, since {cause}"
+        if found and found.memory:
+            need, allowed = map(format_size, found.memory)
+            text += f"; predicted whole: {need}, allowed: {allowed}"
+        print(text, file=sys.stderr, flush=True)

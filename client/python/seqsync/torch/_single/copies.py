@@ -1,0 +1,235 @@
+"""Manages the helpers' copies of large plain tensors, such as weights and rotary tables.
+
+While a helper still has the memory of an earlier use, a broadcast goes into that. So a tensor that
+autograd saves many times takes memory once, as it does in the script.
+
+A helper also *keeps* a copy if it has room, and if a hash is faster than a broadcast.
+
+Note [Kept copies]
+PyTorch does not count a write through `.data`. So the script hashes each kept tensor before each
+pass, and drops the copies that differ. Inside a pass it sees every operator, and drops the copies
+of what those write. Each use is hashed too, and the pass raises if all that has missed a write.
+"""
+
+from __future__ import annotations
+
+import enum
+import weakref
+from collections.abc import Hashable, Iterable
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from seqsync.errors import UnsupportedError
+from seqsync.torch._internals import compat
+from seqsync.torch._sharded.call import running
+from seqsync.torch._single.process import is_shared, objects, process, register
+from seqsync.torch._transport import hashes
+from seqsync.torch._transport.parts import is_dense
+
+LARGE_BYTES = 64 << 10
+_VIEWS_MAX = 64  # of one storage
+_HASH_SECONDS = 200e-6  # that the host needs to launch a hash
+
+
+class Action(enum.IntEnum):
+    SEND = enum.auto()
+    KEEP = enum.auto()  # after it has been sent
+    USE = enum.auto()  # the kept copy
+
+
+class Form(NamedTuple):
+    """Describes a dense tensor without gaps."""
+
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    dtype: torch.dtype
+    device: str  # its type
+
+    @classmethod
+    def of(cls, x: Tensor) -> Form:
+        return cls(tuple(x.shape), x.stride(), x.dtype, x.device.type)
+
+    def new(self) -> Tensor:
+        return torch.empty_strided(self.shape, self.strides, dtype=self.dtype, device=self.device)
+
+    def view(self, storage: torch.UntypedStorage, offset: int = 0) -> Tensor:
+        empty = torch.empty(0, dtype=self.dtype, device=storage.device)
+        return empty.set_(storage, offset, self.shape, self.strides)
+
+
+def _span(x: Tensor) -> int:
+    return 1 + sum((n - 1) * step for n, step in zip(x.shape, x.stride(), strict=True))
+
+
+def without_gaps(x: Tensor) -> Tensor:
+    """Returns `x`, or a copy if its memory has other elements too. Expanded axes stay so."""
+    if x.is_contiguous():
+        return x
+    distinct = x[tuple(slice(None if step else 1) for step in x.stride())]
+    return x if _span(x) <= distinct.numel() else distinct.clone().expand(x.shape)
+
+
+def memory_of(x: Tensor) -> Tensor:
+    """Returns the memory of a result of `without_gaps`, along one axis."""
+    return x.as_strided([x.numel() if x.is_contiguous() else _span(x)], [1])
+
+
+class Copy:
+    """Stands in the script for the helpers' copies of one view of a storage."""
+
+    def __init__(self, x: Tensor) -> None:
+        self.writes = compat.write_count(x)
+        self.hash: Tensor | None = None  # while they keep it
+        self._storage = compat.weak_storage(x)
+        self._form = Form.of(x)
+        self._offset = int(x.storage_offset())
+        register(self)
+
+    def action(self, x: Tensor, values: Tensor) -> Action:
+        """Decides for a use of `x`, which has these `values`."""
+        if self.hash is not None:
+            return Action.USE
+        call = running.call
+        is_trained = x.requires_grad and call is not None and call.has_gradients
+        if call is None or is_trained or not x.is_cuda:
+            return Action.SEND
+        nbytes = memory_of(values).nbytes
+        return Action.KEEP if Kept.least_bytes <= nbytes <= Kept.room - Kept.used else Action.SEND
+
+    def keep(self, values: Tensor) -> None:
+        if self.hash is None:
+            self.hash = _hash(values)
+            self.nbytes = memory_of(values).nbytes
+            Kept.used += self.nbytes
+            self._uncount = weakref.finalize(self, _uncount, self.nbytes)
+            Kept.copies[self] = None
+
+    def check(self, values: Tensor) -> None:
+        """Has the end of the pass raise unless the helpers have these `values`."""
+        differs = _hash(values) != self.hash
+        Kept.has_missed = differs if Kept.has_missed is None else Kept.has_missed | differs
+
+    def present_hash(self) -> Tensor | None:
+        storage = self._storage()
+        if storage is None or storage.nbytes() < self.nbytes:  # An offloader may shrink it.
+            return None
+        return _hash(without_gaps(self._form.view(storage, self._offset)))
+
+    def drop(self) -> None:
+        """Makes the next use send the tensor to a new copy."""
+        if self.hash is not None:
+            self.hash = None
+            self._uncount()
+            del Kept.copies[self]
+        views = _views.get(storage, {}) if (storage := self._storage()) is not None else {}
+        for key in [key for key, copy in views.items() if copy is self]:
+            del views[key]
+
+
+class Kept:
+    """Holds the script's account of the kept copies."""
+
+    copies: weakref.WeakKeyDictionary[Copy, None] = weakref.WeakKeyDictionary()
+    least_bytes = float("inf")
+    room = 0.0  # of each helper, for all copies
+    used = 0
+    has_missed: Tensor | None = None  # a write, since the end of the latest pass
+
+
+_views: weakref.WeakKeyDictionary[torch.UntypedStorage, dict[Hashable, Copy]]
+_views = weakref.WeakKeyDictionary()
+
+
+def _uncount(nbytes: int) -> None:
+    Kept.used -= nbytes
+
+
+def _hash(values: Tensor) -> Tensor:
+    with torch.inference_mode(False):
+        return hashes.on_gpu([memory_of(values)], values.device)
+
+
+def copy_of(x: Tensor) -> Copy:
+    """Block swapping moves different weights through one storage, so each has its own copy."""
+    base = compat.base_of(x)
+    owner = id(base) if isinstance(base, nn.Parameter) else 0
+    key = owner, x.storage_offset(), x.shape, x.stride(), x.dtype
+    views = _views.setdefault(x.untyped_storage(), {})
+    if (copy := views.get(key)) is not None:
+        is_unwatched = copy.hash is not None and running.call is None
+        if copy.writes == compat.write_count(x) and is_shared(copy) and not is_unwatched:
+            return copy
+        copy.drop()
+    if len(views) >= _VIEWS_MAX:
+        next(iter(views.values())).drop()
+    views[key] = Copy(x)
+    return views[key]
+
+
+def note_writes(tensors: Iterable[Tensor]) -> None:
+    """Precedes code that may write to these plain `tensors`."""
+    for x in tensors if Kept.used else ():
+        if type(x) in (Tensor, nn.Parameter) and x.is_cuda and is_dense(x):
+            for copy in list(_views.get(x.untyped_storage(), {}).values()):
+                copy.drop()
+
+
+def start(bandwidth: float) -> None:
+    """Begins anew with helpers whose links carry so many bytes in a second."""
+    for copy in list(Kept.copies):
+        copy.drop()
+    Kept.has_missed = None
+    Kept.least_bytes = max(bandwidth * _HASH_SECONDS, LARGE_BYTES)
+
+
+def drop_changed() -> None:
+    """Precedes a pass. It also drops the latest copies, if the helpers' room has shrunk."""
+    kept = list(Kept.copies)
+    while kept and Kept.used > Kept.room:
+        kept.pop().drop()
+    flags = {}
+    with compat.without_modes():
+        for copy in kept:
+            if (present := copy.present_hash()) is None:
+                copy.drop()
+            else:
+                flags[copy] = present != copy.hash
+        are_changed = torch.stack(list(flags.values())).tolist() if flags else []
+    for copy, is_changed in zip(flags, are_changed, strict=True):
+        if is_changed:
+            copy.drop()
+
+
+def check_uses() -> None:
+    """Follows a pass."""
+    has_missed, Kept.has_missed = Kept.has_missed, None
+    if has_missed is not None and has_missed.item():
+        raise UnsupportedError(
+            "a weight or a table has changed during a split pass, by another thread or by a hook "
+            "that writes through .data, so the helpers have used its old values; change it "
+            "between the passes, or in the model's own code"
+        )
+
+
+# A helper
+
+
+class _HeldCopy:
+    storage: Any = None  # a weak reference
+    kept: torch.UntypedStorage | None = None
+
+
+def memory_for(number: int, form: Form, action: Action) -> Tensor:
+    """Returns a helper's tensor for the copy with this `number`."""
+    held = objects.setdefault(number, _HeldCopy())
+    storage = held.storage and held.storage()
+    with torch.inference_mode(False):  # A later use may have gradients.
+        x = form.new() if storage is None else form.view(storage)
+    if storage is None:
+        assert action != Action.USE and not process.helpers
+        held.storage = compat.weak_storage(x)
+    if action == Action.KEEP:
+        held.kept = x.untyped_storage()
+    return x

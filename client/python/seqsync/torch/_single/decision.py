@@ -1,0 +1,202 @@
+"""Says whether a long call is split: if it might not fit whole, or if that is faster.
+
+A call is never repeated, so it runs whole only with a margin, and only after one like it has been
+split and measured. The predictions are those of `_split/prediction`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import math
+import os
+import weakref
+from collections.abc import Hashable
+from typing import NamedTuple
+
+import torch
+from torch import nn
+
+from seqsync._patching import patched
+from seqsync.errors import Error
+from seqsync.torch._core.structure import tensors_of
+from seqsync.torch._internals import tree
+from seqsync.torch._models.arguments import Inputs
+from seqsync.torch._models.call.cost import Cost
+from seqsync.torch._models.explain.record import RecordedCall, StepRecord
+from seqsync.torch._single import backward, settings
+from seqsync.torch._single.job import Job, Run
+from seqsync.torch._single.process import process
+from seqsync.torch._split.decision.fitting import PROMPT_TOKENS, USABLE
+from seqsync.torch._split.prediction import clips, room
+from seqsync.torch._split.prediction.limits import Limits
+from seqsync.torch._split.prediction.planner import cost_of_turn
+from seqsync.torch._split.prediction.tokens import Shape
+
+_TRIAL_WEIGHTS = 10_000_000
+_FOR_IMAGES = 1 / 4  # of the free memory, which a VAE may take by an estimate
+
+
+class Route(enum.Enum):
+    """Each text follows "since"."""
+
+    UNMEASURED = "no call like it has been measured"
+    TOO_LARGE = "it is predicted to need over 70 % of the memory left for it"
+    FASTER = "it fits, but is predicted to be faster when split"
+    TRIAL = "a model with under 10 million weights is taken for a trial"
+    ABOVE_LIMIT = "it has more tokens than SEQSYNC_SPLIT_ABOVE"
+    BELOW_LIMIT = "its batch counts as short by SEQSYNC_SPLIT_ABOVE"
+    SHORT = "it has no more tokens than a prompt"
+    FITS = "it is predicted to fit, and to be no faster when split"
+
+    @property
+    def is_split(self) -> bool:
+        return self not in (Route.BELOW_LIMIT, Route.SHORT, Route.FITS)
+
+
+class Model:
+    """Keeps what the split calls of one module have shown. It must not keep the module."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self.name = type(module).__name__
+        self.module = weakref.ref(module)
+        self.limits = {False: Limits(module), True: Limits(module)}  # by the use of gradients
+        self.clips = {name: clips.MeasuredClips() for name in clips.PARTS}
+        self.record = StepRecord(on_end=weakref.WeakMethod(self.explain))
+        self.latest: RecordedCall | None = None
+        self.sent_bytes = 0  # of the operands of the latest call that no helper has kept
+        self._is_explained = False
+
+    def explain(self) -> None:
+        """With SEQSYNC_EXPLAIN, reports on the first call that is trained."""
+        module = self.module()
+        if (
+            os.environ.get("SEQSYNC_EXPLAIN") == "1"
+            and module is not None
+            and not self._is_explained
+        ):
+            self._is_explained = True
+            print(f"seqsync: the first training step of {self.name}")
+            print(self.record.report(module, self.latest))
+
+
+class _Training:
+    """Counts the long calls before one backward pass, whose activations add up."""
+
+    calls = 0
+    most_calls = 1
+    latest_pass = 0
+
+    @classmethod
+    def calls_left(cls) -> int:
+        """Counts a new call, and returns how many share the free memory with it."""
+        if cls.latest_pass != backward.Passes.of_script:
+            cls.latest_pass = backward.Passes.of_script
+            cls.most_calls = max(cls.calls, 1)
+            cls.calls = 0
+        cls.calls += 1
+        return max(cls.most_calls - cls.calls + 1, 1)
+
+
+@dataclasses.dataclass
+class Decision:
+    route: Route
+    has_gradients: bool
+    measures: bool = False
+    tokens: float = math.inf  # the most that the call may have
+    memory: tuple[float, float] | None = None  # that it needs whole, and that it may use
+    shape: Shape | None = None
+    kind: Hashable = None
+    clip: _VaeCall | None = None
+
+
+class _VaeCall(NamedTuple):
+    measured: clips.MeasuredClips
+    clip: clips.Clip
+
+
+def decide(run: Run, model: Model, module: nn.Module, inputs: Inputs) -> Decision:
+    weights = tree.parameters(module)
+    trainable = bytes([p.requires_grad for p in weights])
+    needs_gradient = any(trainable) or any(x.requires_grad for x in tensors_of(inputs).values())
+    has_gradients = torch.is_grad_enabled() and (needs_gradient or module.training)
+    limits = model.limits[has_gradients]
+    shape = Shape.of(inputs, 0)
+    kind = module.training, trainable, torch.is_autocast_enabled(process.device.type)
+    tokens = limits.predict(shape.sizes)
+    limits.integers.add(shape)
+    nearest = limits.nearest(kind, shape, tokens)
+    found = Decision(Route.UNMEASURED, has_gradients, nearest.is_worth_measuring, tokens)
+    found.shape = shape
+    found.kind = kind
+    calls_left = _Training.calls_left() if has_gradients else 1
+    if (threshold := run.threshold()) is not None:
+        found.route = Route.BELOW_LIMIT if tokens <= threshold else Route.ABOVE_LIMIT
+    elif tokens <= PROMPT_TOKENS:
+        found.route = Route.SHORT
+    elif nearest.demand and nearest.is_in_reach:
+        missing = sum(p.nbytes for p in weights if p.requires_grad and p.grad is None)
+        free = room.free_bytes(process.device) - missing * has_gradients
+        need = nearest.demand.bytes_of_whole(nearest.tokens, shape.samples, False)
+        found.memory = need, USABLE * free / calls_left
+        found.measures = nearest.is_beyond
+        fits = need <= USABLE * free / calls_left
+        found.route = _if_it_fits(run, model, found, inputs) if fits else Route.TOO_LARGE
+    return found
+
+
+def _if_it_fits(run: Run, model: Model, found: Decision, inputs: Inputs) -> Route:
+    limits = model.limits[found.has_gradients]
+    if run.splits_trials and limits.transformer.weights < _TRIAL_WEIGHTS:
+        return Route.TRIAL
+    if Job.planner is None or process.script.loss:
+        return Route.UNMEASURED
+    if settings.threads_of_rank() < torch.get_num_threads():  # The script has all cores already.
+        return Route.FITS
+    assert found.shape
+    passes = 3 if found.has_gradients else 1  # with the recomputation or the gradients
+    nbytes = passes * model.sent_bytes + sum(x.nbytes for x in tensors_of(inputs).values())
+    tokens = limits.token_share * found.tokens
+    with torch.set_grad_enabled(found.has_gradients):
+        cost = cost_of_turn(
+            limits.transformer, tokens, found.shape.samples, nbytes, limits.operators
+        )
+    cost = cost._replace(overhead_ns=cost.overhead_ns * passes // 3)
+    costs = [cost, *[Cost()] * (process.script.size - 1)]
+    try:
+        ranks, *_ = Job.planner.plan(costs, [True] * len(costs))
+    except Error:  # as while the daemon restarts
+        return Route.FITS
+    return Route.FASTER if ranks > 1 else Route.FITS
+
+
+def decide_for_vae(run: Run, model: Model, vae: nn.Module, method: str, inputs: Inputs) -> Decision:
+    """Decides for `encode` or `decode` without gradients, which have no tokens to count."""
+    measured = model.clips[method]
+    clip = clips.describe(vae, method == "decode", inputs)
+    need = measured.predict(clip)
+    free = room.free_bytes(process.device)
+    allowed = (USABLE if measured else _FOR_IMAGES) * free
+    route = Route.FITS if need <= allowed else Route.TOO_LARGE
+    if run.threshold() == 0 or math.isinf(need):
+        route = Route.UNMEASURED if run.threshold() != 0 else Route.ABOVE_LIMIT
+    memory = None if math.isinf(need) else (need, allowed)
+    return Decision(
+        route, False, clip not in measured, memory=memory, clip=_VaeCall(measured, clip)
+    )
+
+
+def learn(model: Model, found: Decision, call: RecordedCall, allocated: int, sent: int) -> None:
+    """Follows a split call, which has kept `allocated` bytes and has `sent` others."""
+    model.latest = call
+    model.sent_bytes = sent
+    if found.clip and call.footprint:
+        whole = call.footprint.whole
+        found.clip.measured.add(found.clip.clip, whole.peak + whole.largest_tensor)
+    if found.shape is None:
+        return
+    limits = model.limits[found.has_gradients]
+    with patched(process.context, "module", model.module()):
+        limits.add(found.kind, found.shape, call, 0, False, call.group.size)
+        if found.measures:
+            limits.add_memory(found.kind, found.shape, call, allocated)
