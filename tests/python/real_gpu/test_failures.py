@@ -1,6 +1,6 @@
 """What NCCL and CUDA do beside seqsync's threads, and after the loss of a rank.
 
-_split/single/test_failures.py kills a helper.
+_single/test_failures.py kills a helper.
 """
 
 import signal
