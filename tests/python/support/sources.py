@@ -22,7 +22,7 @@ FOREIGN = {
     "torch._split.prediction.limits": "_attn_implementation",
     "_patches": "_local_mapping _CheckpointFrame _NoopSaveInputs _checkpoint_hook "
     "_global_forward_pre_hooks _root_pre_forward _C _dynamo _set_lru_cache "
-    "_has_any_global_hook _gradient_checkpointing_func",
+    "_impls _has_any_global_hook _gradient_checkpointing_func",
     "torch._models.adapter": "_cp_plan",
     "torch._models.layers.compiled_layers": "_z3_leaf",
     "torch._models.wrap": "_gradient_checkpointing_func",
@@ -57,7 +57,8 @@ FOREIGN = {
     "compare.probe._names": "_hp_mapping",
     "compare.probe.recorder": "_exit",
     "_waits": "_replace",
-    "_launching.helpers": "_exit",
+    "_launching.keeper": "_exit",
+    "torch._single": "_replace",
     "compare.probe.__init__": "_exit",
     "integrations.split.single": "_exit",
 }

@@ -12,6 +12,7 @@ Every session comes here through `launch.py`:
 `attempt.py` keeps the keys of a restarted job apart from the earlier ones.
 
 Under SEQSYNC_SPLIT=single, `gpus.py` finds the allowed GPUs, and `helpers.py` starts the helpers.
+`keeper.py` is the program that owns one of them.
 
 `seqsync-run`, the launcher of elastic jobs in `seqsync/run.py`, also uses these:
 

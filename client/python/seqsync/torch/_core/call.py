@@ -63,7 +63,7 @@ class Call:
         self._grad_enabled = torch.is_grad_enabled()
         self._steps: list[Step] = []
         self._planned: dict[tuple[tuple[int, ...], Mask | tuple[Mask, ...]], Planned] = {}
-        self._exit = contextlib.ExitStack()  # unwinds at the end of the forward pass
+        self.at_end = contextlib.ExitStack()  # unwinds at the end of the forward pass
         self._output_gradients: _GradientSummary | None = None
         self._seed = checksum(torch.get_rng_state()) + (self.runtime.step_count << 32)
 
@@ -73,7 +73,7 @@ class Call:
         self.runtime.dropout.used_local_rng = False
         self.runtime.in_split_call = True
         try:
-            with streams.common(self.group, device, streams_differ), self._exit:
+            with streams.common(self.group, device, streams_differ), self.at_end:
                 self.unlike_gpus = unlike_gpus.find(self.group, device)
                 with out_of_memory.on_all_ranks(self.runtime, device):
                     yield
@@ -149,7 +149,7 @@ class Call:
             batch = runtime.jobs.describe(list(lengths), list(masks), [0] * len(masks), placement)
             step = runtime.plan_step(batch) if self._steps else runtime.begin_step(batch)
         step.state.call_ref = weakref.ref(self)
-        self._steps.append(self._exit.enter_context(step))
+        self._steps.append(self.at_end.enter_context(step))
         return Planned(step, step.state.layout, None)
 
     def before_attention(self, device: torch.device) -> None:

@@ -74,7 +74,7 @@ _NEED_MEMORY = {
 }
 
 
-class Entry(NamedTuple):
+class KnownOperator(NamedTuple):
     """What the tables say about an operator."""
 
     name: str
@@ -109,21 +109,21 @@ def on_function(func: Function, args: Sequence[object], kwargs: Kwargs) -> Any:
 
 
 @functools.lru_cache(4096)
-def look_up(func: Any) -> Entry:
+def look_up(func: Any) -> KnownOperator:
     """Finds an operator by its name, so that `torch.sum` and `Tensor.sum` share one rule."""
     name = getattr(func, "__name__", None) or str(func)
     if name in ("__get__", "__set__"):  # reading `x.data` is "data", and setting it is "data="
         attribute = getattr(func.__self__, "fget", func.__self__).__name__
         name = attribute if name == "__get__" else f"{attribute}="
-        return Entry(name, BY_NAME.get(name), name == "data=", QUERIES.get(name))
+        return KnownOperator(name, BY_NAME.get(name), name == "data=", QUERIES.get(name))
     if unpatched.may_be_patch(func):
-        return Entry(name, may_be_patch=True)
+        return KnownOperator(name, may_be_patch=True)
     if not is_builtin(func):  # its name says nothing about what it does
-        return Entry(name, table.rule_of(func))
+        return KnownOperator(name, table.rule_of(func))
     rule = BY_NAME.get(name)
     if rule is None and is_pointwise(name):
         rule = POINTWISE
-    return Entry(name, rule, works_in_place(name), QUERIES.get(name))
+    return KnownOperator(name, rule, works_in_place(name), QUERIES.get(name))
 
 
 def dispatch(

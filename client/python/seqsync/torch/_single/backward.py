@@ -67,7 +67,7 @@ class _Thread(threading.local):
     next_targets: Sequence[Box] = ()
 
 
-class Passes:
+class PassCounts:
     of_script = 0
     begun = 0  # that all ranks have joined
     activity = threading.RLock()  # is held during a split call or a pass
@@ -149,7 +149,7 @@ def run_engine(
 ) -> Any:
     """Takes the place of the function in which each of the script's passes begins."""
     run = functools.partial(engine, roots, grads, retains_graph, creates_graph, inputs, *args)
-    Passes.of_script += 1
+    PassCounts.of_script += 1
     if running.is_agreed or not exits:
         return run(**kwargs)
     has_begun, thread.is_next_begun = thread.is_next_begun, False
@@ -192,7 +192,7 @@ def begin() -> None:
     for prepare in before_pass:
         prepare()
     present.has_begun = True
-    Passes.begun += 1
+    PassCounts.begun += 1
     options = present.retains_graph, present.creates_graph, present.accumulates
     messages.tell(_follow, roots, leaves, present.targets, *options)
     compat.after_backward(_end)
@@ -202,7 +202,7 @@ def begin() -> None:
 def active() -> Iterator[None]:
     """Surrounds a split call or a backward pass. A daemon's restart waits for its end."""
     session = process.context.runtime.jobs.current.session
-    if not Passes.activity.acquire(timeout=session.step_timeout):
+    if not PassCounts.activity.acquire(timeout=session.step_timeout):
         raise Error("TIMEOUT: another thread does not end its split call", "TIMEOUT")
     hold = Hold(lambda: [session])
     try:
@@ -211,7 +211,7 @@ def active() -> Iterator[None]:
             yield
     finally:
         hold.release()
-        Passes.activity.release()
+        PassCounts.activity.release()
 
 
 def _end() -> None:
@@ -263,7 +263,7 @@ def _follow(
     creates_graph: bool,
     accumulates: bool,
 ) -> None:
-    Passes.begun += 1
+    PassCounts.begun += 1
     anchor = new_anchor()
     with torch.enable_grad():
         tensors = [compat.raw_apply(_First)(anchor), *(x.value for x in roots)]

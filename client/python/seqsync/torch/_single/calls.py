@@ -32,8 +32,8 @@ from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed, running
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.operators import Kwargs
 from seqsync.torch._single import backward, decision, job, model_code, patches, split_call
-from seqsync.torch._single.decision import Decision, Model
-from seqsync.torch._single.job import Run
+from seqsync.torch._single.decision import Choice, Model
+from seqsync.torch._single.job import ScriptRun
 from seqsync.torch._single.process import process
 from seqsync.torch._split.calls import parts
 from seqsync.torch._split.decision.fitting import PROMPT_TOKENS
@@ -50,14 +50,14 @@ class _Thread(threading.local):
 
 _thread = _Thread()
 _models = WeakIdKeyDictionary()  # each with its `Model`, once it has had a long call
-_runs: list[Run] = []  # that of this process
+_runs: list[ScriptRun] = []  # that of this process
 
 
 def models() -> list[Model]:
     return [model for model in list(_models.values()) if model]
 
 
-def look_at(built: list[nn.Module], run: Run) -> None:
+def look_at(built: list[nn.Module], run: ScriptRun) -> None:
     """Prepares for the calls of the models among the modules that the script has `built` lately."""
     if not _runs:
         private_names.SINGLE.check()
@@ -165,7 +165,7 @@ def _surroundings(
     return _on_route(run, model, module, inputs, found)
 
 
-def _is_long(run: Run, module: nn.Module, vae_method: str, inputs: Inputs) -> bool:
+def _is_long(run: ScriptRun, module: nn.Module, vae_method: str, inputs: Inputs) -> bool:
     """Returns whether a call is worth a look. A low SEQSYNC_SPLIT_ABOVE asks for short ones too."""
     if run.calls() == "training" and not torch.is_grad_enabled():
         return False
@@ -192,12 +192,12 @@ def _trains(module: nn.Module, inputs: Inputs) -> bool:
     return is_trainable(module) or any(x.requires_grad for x in tensors_of(inputs).values())
 
 
-def _most_whole_tokens(run: Run) -> int:
+def _most_whole_tokens(run: ScriptRun) -> int:
     threshold = run.threshold()
     return PROMPT_TOKENS if threshold is None else min(max(threshold, MIN_TOKENS), PROMPT_TOKENS)
 
 
-def _obstacle(run: Run, module: nn.Module, inputs: Inputs) -> str | None:
+def _obstacle(run: ScriptRun, module: nn.Module, inputs: Inputs) -> str | None:
     """Returns why a call is not split, whatever memory and time it needs."""
     if compat.in_transform() or compat.in_forward_ad():
         return "it is inside a forward-mode derivative or a transform of torch.func"
@@ -214,14 +214,14 @@ def _obstacle(run: Run, module: nn.Module, inputs: Inputs) -> str | None:
 
 @contextlib.contextmanager
 def _on_route(
-    run: Run, model: Model, module: nn.Module, inputs: Inputs, found: Decision
+    run: ScriptRun, model: Model, module: nn.Module, inputs: Inputs, found: Choice
 ) -> Iterator[Method | None]:
     with contextlib.ExitStack() as stack:
-        cause = None if found.route.is_split else found.route.value
+        cause = None if found.reason.is_split else found.reason.value
         warns = False
         if cause is None:
-            if backward.Passes.activity.acquire(blocking=False):
-                stack.callback(backward.Passes.activity.release)
+            if backward.PassCounts.activity.acquire(blocking=False):
+                stack.callback(backward.PassCounts.activity.release)
                 cause = job.prepare(run)
                 cause = cause and f"the script has no helpers: {cause}"
             else:
@@ -235,7 +235,7 @@ def _on_route(
             stack.enter_context(_whole(model, cause, warns, found))
             yield None
             return
-        _log(model, "is split", found.route.value, found)
+        _log(model, "is split", found.reason.value, found)
         run.note_split(model.name, run.size())
         if compat.uses_compile() and any(map(compat.is_compiled, tree.modules(module))):
             model_code.warn_of_compiled(model.name)
@@ -244,7 +244,7 @@ def _on_route(
 
 
 @contextlib.contextmanager
-def _whole(model: Model, cause: str, warns: bool, found: Decision | None = None) -> Iterator[None]:
+def _whole(model: Model, cause: str, warns: bool, found: Choice | None = None) -> Iterator[None]:
     _log(model, "runs whole", cause, found)
     if warns:
         warn(f"{model.name} runs unsplit, since {cause}", key=cause)
@@ -257,7 +257,7 @@ def _whole(model: Model, cause: str, warns: bool, found: Decision | None = None)
         raise
 
 
-def _log(model: Model, route: str, cause: str, found: Decision | None) -> None:
+def _log(model: Model, route: str, cause: str, found: Choice | None) -> None:
     if os.environ.get("SEQSYNC_LOG") == "debug":
         text = f"seqsync: {model.name} {route}, since {cause}"
         if found and found.memory:

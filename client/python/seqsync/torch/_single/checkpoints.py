@@ -216,7 +216,7 @@ class _Checkpoint:
                 _of_checkpoint(_Shared.end_run, self._shared, has_ended_early)
 
 
-class Recomputed(_Checkpoint):
+class Recomputation(_Checkpoint):
     """Is the function of a non-reentrant checkpoint. See `_patches.checkpoint_frames`."""
 
     frame: weakref.ref[Any]

@@ -33,7 +33,7 @@ _VIEWS_MAX = 64  # of one storage
 _HASH_SECONDS = 200e-6  # that the host needs to launch a hash
 
 
-class Action(enum.IntEnum):
+class Delivery(enum.IntEnum):
     SEND = enum.auto()
     KEEP = enum.auto()  # after it has been sent
     USE = enum.auto()  # the kept copy
@@ -76,7 +76,7 @@ def memory_of(x: Tensor) -> Tensor:
     return x.as_strided([x.numel() if x.is_contiguous() else _span(x)], [1])
 
 
-class Copy:
+class OperandCopy:
     """Stands in the script for the helpers' copies of one view of a storage."""
 
     def __init__(self, x: Tensor) -> None:
@@ -87,16 +87,18 @@ class Copy:
         self._offset = int(x.storage_offset())
         register(self)
 
-    def action(self, x: Tensor, values: Tensor) -> Action:
+    def action(self, x: Tensor, values: Tensor) -> Delivery:
         """Decides for a use of `x`, which has these `values`."""
         if self.hash is not None:
-            return Action.USE
+            return Delivery.USE
         call = running.call
         is_trained = x.requires_grad and call is not None and call.has_gradients
         if call is None or is_trained or not x.is_cuda:
-            return Action.SEND
+            return Delivery.SEND
         nbytes = memory_of(values).nbytes
-        return Action.KEEP if Kept.least_bytes <= nbytes <= Kept.room - Kept.used else Action.SEND
+        return (
+            Delivery.KEEP if Kept.least_bytes <= nbytes <= Kept.room - Kept.used else Delivery.SEND
+        )
 
     def keep(self, values: Tensor) -> None:
         if self.hash is None:
@@ -131,14 +133,14 @@ class Copy:
 class Kept:
     """Holds the script's account of the kept copies."""
 
-    copies: weakref.WeakKeyDictionary[Copy, None] = weakref.WeakKeyDictionary()
+    copies: weakref.WeakKeyDictionary[OperandCopy, None] = weakref.WeakKeyDictionary()
     least_bytes = float("inf")
     room = 0.0  # of each helper, for all copies
     used = 0
     has_missed: Tensor | None = None  # a write, since the end of the latest pass
 
 
-_views: weakref.WeakKeyDictionary[torch.UntypedStorage, dict[Hashable, Copy]]
+_views: weakref.WeakKeyDictionary[torch.UntypedStorage, dict[Hashable, OperandCopy]]
 _views = weakref.WeakKeyDictionary()
 
 
@@ -151,7 +153,7 @@ def _hash(values: Tensor) -> Tensor:
         return hashes.on_gpu([memory_of(values)], values.device)
 
 
-def copy_of(x: Tensor) -> Copy:
+def copy_of(x: Tensor) -> OperandCopy:
     """Block swapping moves different weights through one storage, so each has its own copy."""
     base = compat.base_of(x)
     owner = id(base) if isinstance(base, nn.Parameter) else 0
@@ -164,7 +166,7 @@ def copy_of(x: Tensor) -> Copy:
         copy.drop()
     if len(views) >= _VIEWS_MAX:
         next(iter(views.values())).drop()
-    views[key] = Copy(x)
+    views[key] = OperandCopy(x)
     return views[key]
 
 
@@ -221,15 +223,15 @@ class _HeldCopy:
     kept: torch.UntypedStorage | None = None
 
 
-def memory_for(number: int, form: Form, action: Action) -> Tensor:
+def memory_for(number: int, form: Form, action: Delivery) -> Tensor:
     """Returns a helper's tensor for the copy with this `number`."""
     held = objects.setdefault(number, _HeldCopy())
     storage = held.storage and held.storage()
     with torch.inference_mode(False):  # A later use may have gradients.
         x = form.new() if storage is None else form.view(storage)
     if storage is None:
-        assert action != Action.USE and not process.helpers
+        assert action != Delivery.USE and not process.helpers
         held.storage = compat.weak_storage(x)
-    if action == Action.KEEP:
+    if action == Delivery.KEEP:
         held.kept = x.untyped_storage()
     return x

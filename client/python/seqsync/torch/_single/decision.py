@@ -25,7 +25,7 @@ from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.call.cost import Cost
 from seqsync.torch._models.explain.record import RecordedCall, StepRecord
 from seqsync.torch._single import backward, settings
-from seqsync.torch._single.job import Job, Run
+from seqsync.torch._single.job import ScriptRun, SharedJob
 from seqsync.torch._single.process import process
 from seqsync.torch._split.decision.fitting import PROMPT_TOKENS, USABLE
 from seqsync.torch._split.prediction import clips, room
@@ -37,7 +37,7 @@ _TRIAL_WEIGHTS = 10_000_000
 _FOR_IMAGES = 1 / 4  # of the free memory, which a VAE may take by an estimate
 
 
-class Route(enum.Enum):
+class SplitReason(enum.Enum):
     """Each text follows "since"."""
 
     UNMEASURED = "no call like it has been measured"
@@ -51,7 +51,7 @@ class Route(enum.Enum):
 
     @property
     def is_split(self) -> bool:
-        return self not in (Route.BELOW_LIMIT, Route.SHORT, Route.FITS)
+        return self not in (SplitReason.BELOW_LIMIT, SplitReason.SHORT, SplitReason.FITS)
 
 
 class Model:
@@ -90,8 +90,8 @@ class _Training:
     @classmethod
     def calls_left(cls) -> int:
         """Counts a new call, and returns how many share the free memory with it."""
-        if cls.latest_pass != backward.Passes.of_script:
-            cls.latest_pass = backward.Passes.of_script
+        if cls.latest_pass != backward.PassCounts.of_script:
+            cls.latest_pass = backward.PassCounts.of_script
             cls.most_calls = max(cls.calls, 1)
             cls.calls = 0
         cls.calls += 1
@@ -99,8 +99,8 @@ class _Training:
 
 
 @dataclasses.dataclass
-class Decision:
-    route: Route
+class Choice:
+    reason: SplitReason
     has_gradients: bool
     measures: bool = False
     tokens: float = math.inf  # the most that the call may have
@@ -115,7 +115,7 @@ class _VaeCall(NamedTuple):
     clip: clips.Clip
 
 
-def decide(run: Run, model: Model, module: nn.Module, inputs: Inputs) -> Decision:
+def decide(run: ScriptRun, model: Model, module: nn.Module, inputs: Inputs) -> Choice:
     weights = tree.parameters(module)
     trainable = bytes([p.requires_grad for p in weights])
     needs_gradient = any(trainable) or any(x.requires_grad for x in tensors_of(inputs).values())
@@ -126,14 +126,14 @@ def decide(run: Run, model: Model, module: nn.Module, inputs: Inputs) -> Decisio
     tokens = limits.predict(shape.sizes)
     limits.integers.add(shape)
     nearest = limits.nearest(kind, shape, tokens)
-    found = Decision(Route.UNMEASURED, has_gradients, nearest.is_worth_measuring, tokens)
+    found = Choice(SplitReason.UNMEASURED, has_gradients, nearest.is_worth_measuring, tokens)
     found.shape = shape
     found.kind = kind
     calls_left = _Training.calls_left() if has_gradients else 1
     if (threshold := run.threshold()) is not None:
-        found.route = Route.BELOW_LIMIT if tokens <= threshold else Route.ABOVE_LIMIT
+        found.reason = SplitReason.BELOW_LIMIT if tokens <= threshold else SplitReason.ABOVE_LIMIT
     elif tokens <= PROMPT_TOKENS:
-        found.route = Route.SHORT
+        found.reason = SplitReason.SHORT
     elif nearest.demand and nearest.is_in_reach:
         missing = sum(p.nbytes for p in weights if p.requires_grad and p.grad is None)
         free = room.free_bytes(process.device) - missing * has_gradients
@@ -141,18 +141,18 @@ def decide(run: Run, model: Model, module: nn.Module, inputs: Inputs) -> Decisio
         found.memory = need, USABLE * free / calls_left
         found.measures = nearest.is_beyond
         fits = need <= USABLE * free / calls_left
-        found.route = _if_it_fits(run, model, found, inputs) if fits else Route.TOO_LARGE
+        found.reason = _if_it_fits(run, model, found, inputs) if fits else SplitReason.TOO_LARGE
     return found
 
 
-def _if_it_fits(run: Run, model: Model, found: Decision, inputs: Inputs) -> Route:
+def _if_it_fits(run: ScriptRun, model: Model, found: Choice, inputs: Inputs) -> SplitReason:
     limits = model.limits[found.has_gradients]
     if run.splits_trials and limits.transformer.weights < _TRIAL_WEIGHTS:
-        return Route.TRIAL
-    if Job.planner is None or process.script.loss:
-        return Route.UNMEASURED
+        return SplitReason.TRIAL
+    if SharedJob.planner is None or process.script.loss:
+        return SplitReason.UNMEASURED
     if settings.threads_of_rank() < torch.get_num_threads():  # The script has all cores already.
-        return Route.FITS
+        return SplitReason.FITS
     assert found.shape
     passes = 3 if found.has_gradients else 1  # with the recomputation or the gradients
     nbytes = passes * model.sent_bytes + sum(x.nbytes for x in tensors_of(inputs).values())
@@ -164,29 +164,29 @@ def _if_it_fits(run: Run, model: Model, found: Decision, inputs: Inputs) -> Rout
     cost = cost._replace(overhead_ns=cost.overhead_ns * passes // 3)
     costs = [cost, *[Cost()] * (process.script.size - 1)]
     try:
-        ranks, *_ = Job.planner.plan(costs, [True] * len(costs))
+        ranks, *_ = SharedJob.planner.plan(costs, [True] * len(costs))
     except Error:  # as while the daemon restarts
-        return Route.FITS
-    return Route.FASTER if ranks > 1 else Route.FITS
+        return SplitReason.FITS
+    return SplitReason.FASTER if ranks > 1 else SplitReason.FITS
 
 
-def decide_for_vae(run: Run, model: Model, vae: nn.Module, method: str, inputs: Inputs) -> Decision:
+def decide_for_vae(
+    run: ScriptRun, model: Model, vae: nn.Module, method: str, inputs: Inputs
+) -> Choice:
     """Decides for `encode` or `decode` without gradients, which have no tokens to count."""
     measured = model.clips[method]
     clip = clips.describe(vae, method == "decode", inputs)
     need = measured.predict(clip)
     free = room.free_bytes(process.device)
     allowed = (USABLE if measured else _FOR_IMAGES) * free
-    route = Route.FITS if need <= allowed else Route.TOO_LARGE
+    reason = SplitReason.FITS if need <= allowed else SplitReason.TOO_LARGE
     if run.threshold() == 0 or math.isinf(need):
-        route = Route.UNMEASURED if run.threshold() != 0 else Route.ABOVE_LIMIT
+        reason = SplitReason.UNMEASURED if run.threshold() != 0 else SplitReason.ABOVE_LIMIT
     memory = None if math.isinf(need) else (need, allowed)
-    return Decision(
-        route, False, clip not in measured, memory=memory, clip=_VaeCall(measured, clip)
-    )
+    return Choice(reason, False, clip not in measured, memory=memory, clip=_VaeCall(measured, clip))
 
 
-def learn(model: Model, found: Decision, call: RecordedCall, allocated: int, sent: int) -> None:
+def learn(model: Model, found: Choice, call: RecordedCall, allocated: int, sent: int) -> None:
     """Follows a split call, which has kept `allocated` bytes and has `sent` others."""
     model.latest = call
     model.sent_bytes = sent

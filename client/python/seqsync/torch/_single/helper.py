@@ -14,7 +14,7 @@ from seqsync.torch._core.out_of_memory import is_out_of_memory
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running, trusted
 from seqsync.torch._single import settings
-from seqsync.torch._single.messages import Kind, Latest, on_all_ranks
+from seqsync.torch._single.messages import Latest, MessageKind, on_all_ranks
 from seqsync.torch._single.process import objects, process
 
 FAILURE_SECONDS = 5.0  # in which the ranks must learn that an order has failed on all of them
@@ -66,20 +66,20 @@ def _receive() -> tuple[int, bytes]:
 
 def _serve_one() -> tuple[Any] | None:
     kind, data = _receive()
-    if kind == Kind.FAILED:
+    if kind == MessageKind.FAILED:
         raise Error("an operator has failed in the script alone")
     modes = Latest.modes
     is_other = modes.is_inference != torch.is_inference_mode_enabled()
     with torch.inference_mode(modes.is_inference) if is_other else _NOTHING:
         settings.switch(modes.switches)
-        if kind == Kind.ORDER:
+        if kind == MessageKind.ORDER:
             _obey(modes, data)
             return None
         function, arguments = pickle.loads(data)
-        if kind == Kind.RELEASE:
+        if kind == MessageKind.RELEASE:
             return (arguments,)
         result = function(*arguments)
-    if kind == Kind.ASK:
+    if kind == MessageKind.ASK:
         _answer(result)
     return None
 
@@ -89,7 +89,7 @@ def _answer(value: object) -> None:
     process.channel.send(pickle.dumps(value))
 
 
-def _obey(modes: settings.Modes, data: bytes) -> None:
+def _obey(modes: settings.OrderModes, data: bytes) -> None:
     def run() -> None:
         function, arguments = pickle.loads(data)  # which receives the plain operands
         function(*arguments)
@@ -110,7 +110,7 @@ def _obey(modes: settings.Modes, data: bytes) -> None:
         compat.told.in_checkpoint = was_told
 
 
-def _saving(modes: settings.Modes) -> contextlib.AbstractContextManager[Any]:
+def _saving(modes: settings.OrderModes) -> contextlib.AbstractContextManager[Any]:
     """Returns the hooks on saved tensors that stand for those of the script."""
     if modes.saving is not None:
         hooks: contextlib.AbstractContextManager[Any] = objects[modes.saving].hooks()
@@ -128,4 +128,4 @@ def _has_script_failed() -> bool:
     except TimeoutError:
         return False
     process.channel.socket.settimeout(None)
-    return kind == Kind.FAILED
+    return kind == MessageKind.FAILED

@@ -28,7 +28,7 @@ from seqsync.torch._single import copies, helper, leader, messages, settings
 from seqsync.torch._single.messages import Latest
 from seqsync.torch._single.orders import order
 from seqsync.torch._single.process import lock, process
-from seqsync.torch._single.settings import Modes
+from seqsync.torch._single.settings import OrderModes
 from seqsync.torch._split.prediction import room
 from seqsync.torch._split.prediction.planner import Planner
 from seqsync.torch._split.reporting import sending
@@ -38,7 +38,7 @@ _ANSWER_SECONDS = 60.0  # for a helper that has nothing else to do
 _LEAST_ROOM = 1 / 4  # of the smaller GPU, the script's or the helper's own
 
 
-class Run(Protocol):
+class ScriptRun(Protocol):
     """Is what `integrations/split/single.py` knows of this process."""
 
     helpers: Helpers | None
@@ -60,7 +60,7 @@ class _Memory(NamedTuple):
     total: float
 
 
-class Job:
+class SharedJob:
     """Holds the script's state of the job."""
 
     planner: Planner | None = None  # while it is open
@@ -68,11 +68,11 @@ class Job:
     environment: dict[str, str] = {}  # as the helpers have it  # noqa: RUF012
 
 
-def prepare(run: Run) -> str | None:
+def prepare(run: ScriptRun) -> str | None:
     """Makes the helpers ready for a call, or returns why there are none."""
     with lock:
         for is_last_attempt in False, True:
-            if Job.failure:
+            if SharedJob.failure:
                 break
             try:
                 _prepare(run)
@@ -81,14 +81,14 @@ def prepare(run: Run) -> str | None:
                 if error.code == "CONFIG":
                     raise
                 cause = _end_helpers(run, str(error))
-                Job.failure = Job.failure or (cause if is_last_attempt else "")
+                SharedJob.failure = SharedJob.failure or (cause if is_last_attempt else "")
             except BaseException as error:  # such as Ctrl-C
                 _end_helpers(run, f"their start was ended by {type(error).__name__}")
                 raise
-    return Job.failure
+    return SharedJob.failure
 
 
-def _end_helpers(run: Run, cause: str) -> str:
+def _end_helpers(run: ScriptRun, cause: str) -> str:
     if run.helpers is None:
         return cause
     run.helpers.look()
@@ -96,35 +96,35 @@ def _end_helpers(run: Run, cause: str) -> str:
     return run.helpers.loss or cause
 
 
-def _prepare(run: Run) -> None:
+def _prepare(run: ScriptRun) -> None:
     assert run.helpers
     if loss := run.helpers.loss:
         warn(f"the script starts new helpers, since {loss}", key="new helpers")
         _replace_helpers(run, without=[])
     memories = _ask_for_memory(run)
-    while Job.planner is None and (full := _full_gpus(run, memories)):
+    while SharedJob.planner is None and (full := _full_gpus(run, memories)):
         warn(f"helpers leave out GPU {', '.join(full)}, since most of that memory is in use")
         _replace_helpers(run, without=full)
         memories = _ask_for_memory(run)
-    if Job.planner is None:
+    if SharedJob.planner is None:
         _open(run)
     # The script's activations cannot need more than its free memory, and a helper has no others.
     copies.Kept.room = copies.Kept.used + min(x.free for x in memories) - _memory().free
 
 
-def _ask_for_memory(run: Run) -> list[_Memory]:
+def _ask_for_memory(run: ScriptRun) -> list[_Memory]:
     if run.helpers is None:
-        Job.failure = "no other GPU is allowed and has room"
-        raise Error(Job.failure)
+        SharedJob.failure = "no other GPU is allowed and has room"
+        raise Error(SharedJob.failure)
     if process.helpers is not run.helpers:
         process.helpers = run.helpers
         process.device = torch.device("cuda:0" if run.has_gpus else "cpu")
     seconds = START_SECONDS
-    if Job.planner:
+    if SharedJob.planner:
         seconds = min(process.context.runtime.jobs.current.session.step_timeout, _ANSWER_SECONDS)
     environment = dict(os.environ)
-    news = None if environment == Job.environment else environment
-    Job.environment = environment
+    news = None if environment == SharedJob.environment else environment
+    SharedJob.environment = environment
     return messages.ask(seconds, _answer, process.device, news, settings.threads_of_rank())
 
 
@@ -148,20 +148,20 @@ def _memory() -> _Memory:
     return _Memory(room.exact_free_bytes(process.device), room.size_of_gpu(process.device))
 
 
-def _full_gpus(run: Run, memories: list[_Memory]) -> list[str]:
+def _full_gpus(run: ScriptRun, memories: list[_Memory]) -> list[str]:
     own = _memory().total
     pairs = zip(process.script.gpus, memories, strict=True)
     return [gpu for gpu, (free, total) in pairs if free < _LEAST_ROOM * min(own, total)]
 
 
-def _replace_helpers(run: Run, without: list[str]) -> None:
+def _replace_helpers(run: ScriptRun, without: list[str]) -> None:
     """New helpers know nothing, so the script forgets its job, its communicators and its daemon."""
     assert run.helpers
     run.helpers.give_up("other GPUs have taken their place")
     process.earlier_loss = run.helpers.loss or ""
     run.helpers.stop()
-    Job.planner = None
-    Job.environment = {}
+    SharedJob.planner = None
+    SharedJob.environment = {}
     _run_job.stop()
     for session in _session.open_sessions():
         session.interrupt()
@@ -169,7 +169,7 @@ def _replace_helpers(run: Run, without: list[str]) -> None:
     launch.forget_daemon()
     process.first_number = process.next_number
     process.orders = process.layouts = 0
-    Latest.modes = Modes()
+    Latest.modes = OrderModes()
     Latest.kernels = None
     run.replace_helpers(without)
 
@@ -186,7 +186,7 @@ class _Store(LocalStore):
         return super().check(keys)
 
 
-def _open(run: Run) -> None:
+def _open(run: ScriptRun) -> None:
     helpers = process.script
     options = run.start()  # which raises if a variable has a wrong value
     if options["tile_tokens"]:
@@ -196,7 +196,7 @@ def _open(run: Run) -> None:
     helpers.find_hang = _hang
     _leave_together()
     with torch.inference_mode(False), torch.no_grad():
-        Job.planner, bandwidth = order(_open_job, bool(options["keep_attention"]))
+        SharedJob.planner, bandwidth = order(_open_job, bool(options["keep_attention"]))
     helpers.limit_waits(process.context.runtime.jobs.current.session.step_timeout)
     copies.start(bandwidth)
 

@@ -53,7 +53,7 @@ def install() -> None:
     Attach.backward = staticmethod(around(Attach.backward, alone.backward_of_wrapper))  # type: ignore[method-assign]
     if not process.helpers:
         return
-    Sharded.leader = Leader()
+    Sharded.leader = ScriptLeader()
     Sharded.on_function = staticmethod(operators.on_function)
     Sharded.on_operator = staticmethod(_on_operator)
     _extensions.run_on_plain_tensors = _on_native
@@ -62,11 +62,11 @@ def install() -> None:
     backward.after_pass.append(copies.check_uses)
 
 
-class Leader:
-    """See the protocol of this name in `_sharded/tensor.py`."""
+class ScriptLeader:
+    """See the protocol `Leader` in `_sharded/tensor.py`."""
 
     gather = staticmethod(alone.gather)
-    recomputed = checkpoints.Recomputed
+    recomputed = checkpoints.Recomputation
     run_kernel = staticmethod(kernels.run)
 
     def apply(self, cls: Any, args: Any, kwargs: Kwargs) -> Any:

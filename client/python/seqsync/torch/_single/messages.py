@@ -24,14 +24,14 @@ from seqsync.torch._core.kernel_settings import KernelSettings
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._single import settings
 from seqsync.torch._single.process import freed, has_number, lock, look_up, number_of, process
-from seqsync.torch._single.settings import Modes
+from seqsync.torch._single.settings import OrderModes
 
 T = TypeVar("T")
 
 _END_SECONDS = 1.0  # for the news that a helper has ended, which says more than the job's error
 
 
-class Kind(enum.IntEnum):
+class MessageKind(enum.IntEnum):
     ORDER = enum.auto()
     TELL = enum.auto()
     ASK = enum.auto()
@@ -47,7 +47,7 @@ class _Thread(threading.local):
 class Latest:
     """Has what the helpers know from earlier messages. A message brings only the changes."""
 
-    modes = Modes()
+    modes = OrderModes()
     kernels: KernelSettings | None = None
 
 
@@ -70,7 +70,7 @@ class NumberPickler(pickle.Pickler):
 
 
 def send(
-    kind: Kind,
+    kind: MessageKind,
     data: bytes,
     saving: int | None = None,
     offloads: bool = False,
@@ -78,7 +78,7 @@ def send(
 ) -> None:
     """Call it with the lock. Without `reads_kernels`, no choice of kernels affects the message."""
     call = running.call
-    modes = Modes(
+    modes = OrderModes(
         number_of(call) if has_number(call) else None,
         thread.in_checkpoint,
         saving,
@@ -97,18 +97,18 @@ def send(
 
 def tell(function: Callable[..., object], *arguments: object) -> None:
     with lock:
-        send(Kind.TELL, NumberPickler().dumps((function, arguments)))
+        send(MessageKind.TELL, NumberPickler().dumps((function, arguments)))
 
 
 def ask(seconds: float, function: Callable[..., T], *arguments: object) -> list[T]:
     with lock:
-        send(Kind.ASK, NumberPickler().dumps((function, arguments)))
+        send(MessageKind.ASK, NumberPickler().dumps((function, arguments)))
         return process.script.answers(seconds)
 
 
 def release(value: object = None) -> None:
     with lock:
-        send(Kind.RELEASE, NumberPickler().dumps((None, value)))
+        send(MessageKind.RELEASE, NumberPickler().dumps((None, value)))
 
 
 def on_all_ranks(call: SplitCall | None, function: Callable[..., T], *arguments: object) -> T:

@@ -27,7 +27,7 @@ from seqsync.torch._sharded.operators import tensors_in
 from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.tensor import Sharded, entries
 from seqsync.torch._single import backward, copies, messages
-from seqsync.torch._single.copies import Action, Copy, Form
+from seqsync.torch._single.copies import Delivery, Form, OperandCopy
 from seqsync.torch._single.process import lock, number_of, process
 from seqsync.torch._transport.group import register_hook
 
@@ -39,7 +39,7 @@ class _Operand(NamedTuple):
 
     values: Callable[[], Any]  # the script's tensor or a helper's storage, if something holds that
     form: Form
-    copy: Copy | None
+    copy: OperandCopy | None
 
 
 class Sent:
@@ -62,7 +62,7 @@ def describe(x: Tensor) -> tuple[Any, Transfer]:
         values = copies.without_gaps(x.detach().resolve_conj().resolve_neg())
     has_gradient = x.requires_grad and torch.is_grad_enabled()
     copy = copies.copy_of(x) if values.nbytes >= copies.LARGE_BYTES else None
-    action = copy.action(x, values) if copy else Action.SEND
+    action = copy.action(x, values) if copy else Delivery.SEND
     number = number_of(copy) if copy else None
     form = Form.of(values)
     transfer = functools.partial(_send, x if has_gradient else None, values, form, copy, action)
@@ -70,13 +70,13 @@ def describe(x: Tensor) -> tuple[Any, Transfer]:
 
 
 def _send(
-    source: Tensor | None, values: Tensor, form: Form, copy: Copy | None, action: Action
+    source: Tensor | None, values: Tensor, form: Form, copy: OperandCopy | None, action: Delivery
 ) -> Tensor:
-    if copy and action == Action.USE:
+    if copy and action == Delivery.USE:
         copy.check(values)
     else:
         broadcast(values)
-    if copy and action == Action.KEEP:
+    if copy and action == Delivery.KEEP:
         copy.keep(values)
     _note(_Operand(TensorWeakRef(values), form, copy))
     return _enter(source, values, number_of(copy) if copy else None)
@@ -86,7 +86,7 @@ def _receive(*description: Any) -> Tensor:
     *fields, has_gradient, number, action = description
     form = Form(*fields)
     values = form.new() if number is None else copies.memory_for(number, form, action)
-    if action != Action.USE:
+    if action != Delivery.USE:
         broadcast(values)
     _note(_Operand(compat.weak_storage(values), form, None))
     return _enter(backward.new_anchor() if has_gradient else None, values, number)
@@ -144,9 +144,9 @@ def _is_new(x: Tensor) -> bool:
 
 
 def _send_again(order: int, operands: list[_Operand], latest_pass: list[int], _: Tensor) -> None:
-    if latest_pass[0] == backward.Passes.begun:
+    if latest_pass[0] == backward.PassCounts.begun:
         return
-    latest_pass[0] = backward.Passes.begun
+    latest_pass[0] = backward.PassCounts.begun
     saved = [x.values() for x in operands]
     due = []
     for position, (values, (_, _, copy)) in enumerate(zip(saved, operands, strict=True)):

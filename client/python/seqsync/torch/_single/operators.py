@@ -80,7 +80,7 @@ class SplittingMode(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-def _targets(entry: dispatch.Entry, args: Sequence[Any], kwargs: Kwargs) -> list[Tensor]:
+def _targets(entry: dispatch.KnownOperator, args: Sequence[Any], kwargs: Kwargs) -> list[Tensor]:
     writes_first = entry.writes or kwargs.get("inplace") is True
     return tensors_in([kwargs.get("out"), args[:1] if writes_first else None], [])
 
@@ -127,7 +127,7 @@ def on_function(func: Any, args: Any, kwargs: Kwargs) -> Any:
     return _order(entry, func, args, kwargs, begins)
 
 
-def _answer(entry: dispatch.Entry, func: Any, args: Any, kwargs: Kwargs) -> Any:
+def _answer(entry: dispatch.KnownOperator, func: Any, args: Any, kwargs: Kwargs) -> Any:
     """Returns the result of a call that is no order of an operator, or else `NotImplemented`."""
     query = entry.query
     x = args[0] if args else None
@@ -146,7 +146,9 @@ def _answer(entry: dispatch.Entry, func: Any, args: Any, kwargs: Kwargs) -> Any:
     return NotImplemented
 
 
-def _order(entry: dispatch.Entry, func: Any, args: Any, kwargs: Kwargs, begins: int | None) -> Any:
+def _order(
+    entry: dispatch.KnownOperator, func: Any, args: Any, kwargs: Kwargs, begins: int | None
+) -> Any:
     name = entry.name
     path = compat.path_of(func) if not entry.may_be_patch else None
     cause = kernels.NO_RULE if path is None else _why_alone(entry, func, args, kwargs)
@@ -161,7 +163,7 @@ def _order(entry: dispatch.Entry, func: Any, args: Any, kwargs: Kwargs, begins: 
     return alone.run(name, func, args, kwargs, cause, is_opaque=path is None)
 
 
-def _why_alone(entry: dispatch.Entry, func: Any, args: Any, kwargs: Kwargs) -> str | None:
+def _why_alone(entry: dispatch.KnownOperator, func: Any, args: Any, kwargs: Kwargs) -> str | None:
     """Returns the cause for which the helpers cannot run an operator. An empty one is no loss."""
     if is_bypassed():
         return ""

@@ -26,7 +26,7 @@ from seqsync.torch._sharded.tensor import Sharded, from_local, full_tensor, is_s
 from seqsync.torch._single import backward, messages, operands, patches
 from seqsync.torch._single.arguments import OrderPickler
 from seqsync.torch._single.helper import FAILURE_SECONDS
-from seqsync.torch._single.messages import Kind, thread
+from seqsync.torch._single.messages import MessageKind, thread
 from seqsync.torch._single.process import (
     UnsendableError,
     has_number,
@@ -68,7 +68,7 @@ def order(
         saved = checkpoint and checkpoint.count_saved()
         was_told, compat.told.in_checkpoint = compat.told.in_checkpoint, thread.in_checkpoint
         try:
-            messages.send(Kind.ORDER, data, saving, offloads, reads_kernels)
+            messages.send(MessageKind.ORDER, data, saving, offloads, reads_kernels)
             process.orders += 1
             return messages.on_all_ranks(running.call, _run, function, arguments, transfers)
         except compat.StopRecomputation as stop:
@@ -113,7 +113,7 @@ def _have_all_failed(error: BaseException) -> bool:
         return False
     # If only the script has failed, the helpers end, but the cause is still this error.
     with contextlib.suppress(Error):
-        messages.send(Kind.FAILED, b"")
+        messages.send(MessageKind.FAILED, b"")
         if {*helpers.answers(FAILURE_SECONDS)} == {type(error).__name__}:
             return True
     helpers.give_up(f"a split call was ended by {type(error).__name__}")

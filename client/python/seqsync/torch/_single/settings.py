@@ -33,7 +33,7 @@ _SWITCHES = [
 ]
 
 
-class Modes(NamedTuple):
+class OrderModes(NamedTuple):
     """Describes the surroundings of an order in the script."""
 
     call: int | None = None  # the number of the running call

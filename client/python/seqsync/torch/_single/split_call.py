@@ -31,7 +31,7 @@ from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import Sharded, is_split, local_template
 from seqsync.torch._sharded.unseen_writes import UnseenWrites, is_saved_result
 from seqsync.torch._single import alone, backward, copies, decision, model_code, operands
-from seqsync.torch._single.decision import Decision, Model
+from seqsync.torch._single.decision import Choice, Model
 from seqsync.torch._single.orders import order, publish
 from seqsync.torch._single.process import has_number, process, register
 
@@ -70,7 +70,7 @@ class OrderedCall(RecordedCall):
         self._record = record
 
     def finish(self) -> None:
-        with self._exit:
+        with self.at_end:
             self.end(None)
             self.group.transport.end_log()
         self.in_forward = False
@@ -93,7 +93,7 @@ class OrderedCall(RecordedCall):
 def run(
     model: Model,
     module: nn.Module,
-    found: Decision,
+    found: Choice,
     most_whole_tokens: int,
     inputs: Inputs,
     forward: Callable[[], Any],
@@ -167,7 +167,7 @@ def _as_in_one_process(module: nn.Module) -> Iterator[None]:
         yield
 
 
-def _splitting_grids(found: Decision) -> contextlib.AbstractContextManager[None]:
+def _splitting_grids(found: Choice) -> contextlib.AbstractContextManager[None]:
     def meshgrid(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         whole = original(*args, **kwargs)
         return whole if running.is_agreed else grids.split(whole, functools.partial(order, _rows))

@@ -20,8 +20,10 @@ import torch
 from torch import nn
 
 from seqsync.torch._core.averaging import owners
+from seqsync.torch._internals import tree
 from seqsync.torch._models.layers.module_tree import is_stack
 from seqsync.torch._sharded.call import MIN_TOKENS
+from seqsync.torch._sharded.logits import sizes
 from seqsync.torch._sharded.reporting.footprint import Footprint
 from seqsync.torch._split.prediction.tokens import Shape
 
@@ -214,3 +216,21 @@ class Demand:
             if loss.is_trained and torch.is_grad_enabled():  # the sum over the blocks
                 total += torch.float32.itemsize * loss.classes * loss.width
         return total
+
+
+def heads_like(module: nn.Module, shape: tuple[int, int]) -> tuple[nn.Linear, ...]:
+    """Returns the ordinary linear layers with a weight of this `shape`, and their adapters."""
+    classes, width = shape
+    layers = (x for x in tree.modules(module) if isinstance(x, nn.Linear) and is_ordinary(x))
+    wide = [x for x in layers if x.out_features == classes]
+    if not sizes.is_head(classes, width):
+        # A block's projection may have this shape. FSDP2's hooks would miss its deferred result.
+        inner = {x for layer in layers_of(module) for x in layer.modules()}
+        wide = [x for x in wide if x not in inner]
+    if not any(x.in_features == width for x in wide):
+        return ()
+    return tuple(x for x in wide if x.in_features == width or sizes.is_head(classes, x.in_features))
+
+
+def is_ordinary(layer: nn.Linear) -> bool:
+    return type(layer).forward is nn.Linear.forward and "forward" not in vars(layer)

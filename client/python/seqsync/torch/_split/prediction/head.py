@@ -17,34 +17,16 @@ from seqsync.torch._sharded.logits.copies import WeightCopies
 from seqsync.torch._sharded.logits.formula import Formula
 from seqsync.torch._sharded.logits.head import dtype_of_linear
 from seqsync.torch._split.outputs import logits
-from seqsync.torch._split.prediction.demand import layers_of
+from seqsync.torch._split.prediction.demand import is_ordinary
 
 _LARGE_LOGITS = 1 << 26  # elements, which take 256 MiB in float32
-
-
-def layers_like(module: nn.Module, shape: tuple[int, int]) -> tuple[nn.Linear, ...]:
-    """Returns the ordinary linear layers with a weight of this `shape`, and their adapters."""
-    classes, width = shape
-    layers = (x for x in tree.modules(module) if isinstance(x, nn.Linear) and _is_ordinary(x))
-    wide = [x for x in layers if x.out_features == classes]
-    if not sizes.is_head(classes, width):
-        # A block's projection may have this shape. FSDP2's hooks would miss its deferred result.
-        inner = {x for layer in layers_of(module) for x in layer.modules()}
-        wide = [x for x in wide if x not in inner]
-    if not any(x.in_features == width for x in wide):
-        return ()
-    return tuple(x for x in wide if x.in_features == width or sizes.is_head(classes, x.in_features))
-
-
-def _is_ordinary(layer: nn.Linear) -> bool:
-    return type(layer).forward is nn.Linear.forward and "forward" not in vars(layer)
 
 
 def deferring_if_large(module: nn.Module) -> contextlib.AbstractContextManager[None]:
     """Returns a block for a whole call without gradients, in which large logits are deferred."""
     if compat.uses_compile():  # whose graphs would break
         return contextlib.nullcontext()
-    layers = (x for x in tree.modules(module) if isinstance(x, nn.Linear) and _is_ordinary(x))
+    layers = (x for x in tree.modules(module) if isinstance(x, nn.Linear) and is_ordinary(x))
     heads = [x for x in layers if sizes.is_head(x.out_features, x.in_features)]
     return deferring(heads, only_large=True)
 

@@ -21,7 +21,6 @@ from seqsync.torch._models.explain.record import RecordedCall
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.reporting.footprint import Footprint
 from seqsync.torch._split.decision.fitting import WholeNeed
-from seqsync.torch._split.prediction import head
 from seqsync.torch._split.prediction.demand import (
     FEATURE_BYTES,
     LOGIT_BYTES,
@@ -30,6 +29,7 @@ from seqsync.torch._split.prediction.demand import (
     AttentionBytes,
     Demand,
     WeightBytes,
+    heads_like,
 )
 from seqsync.torch._split.prediction.measured import Integers, Measured, Nearest, nearest_of
 from seqsync.torch._split.prediction.tokens import Shape, Sizes, TokenCounts, has_counted_prompt
@@ -232,7 +232,7 @@ class Limits:
 
     def heads_in(self, module: nn.Module) -> tuple[nn.Linear, ...]:
         """Returns the layers whose logits a whole call can defer."""
-        return head.layers_like(module, self._head) if self._head and not self._is_compiled else ()
+        return heads_like(module, self._head) if self._head and not self._is_compiled else ()
 
 
 def _counted_tokens(call: SplitCall) -> int:
