@@ -3,7 +3,9 @@
 one_gpu_trainer.py [OPTION ...]
 """
 
+import contextlib
 import os
+import select
 import signal
 import sys
 from pathlib import Path
@@ -45,10 +47,13 @@ class Net(nn.Module):
 
 
 def kill_helpers():
-    for path in Path("/proc/self/task").glob("*/children"):
-        for pid in path.read_text().split():
-            if b"single.serve" in Path("/proc", pid, "cmdline").read_bytes():
-                os.kill(int(pid), signal.SIGKILL)
+    """Returns when they have ended. Their command lines name this process."""
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            if b"single.serve()\0%d\0" % os.getpid() in path.read_bytes():
+                helper = os.pidfd_open(int(path.parent.name))
+                signal.pidfd_send_signal(helper, signal.SIGKILL)
+                select.select([helper], [], [])
 
 
 # Nothing sets a seed, so the runs are equal only if seqsync-compare does.
@@ -57,7 +62,7 @@ optimizer = torch.optim.AdamW(model.parameters())
 samples = [torch.randn(1, length, WIDTH) for length in LENGTHS]
 for step, x in enumerate(DataLoader(samples, batch_size=None), 1):
     x = x.to(DEVICE)
-    if step == 2 and "hook" in OPTIONS:  # The helpers then need a new copy.
+    if step == 2 and "hook" in OPTIONS:
         model.layers[0].register_forward_hook(lambda layer, inputs, output: output / 2)
     if step == 2 and "kill" in OPTIONS:
         kill_helpers()

@@ -119,7 +119,16 @@ def test_a_run_without_a_turn_does_not_pass(compare):
 
 @pytest.mark.prerelease
 @pytest.mark.slow
-def test_calls_after_the_loss_of_a_helper_count_as_whole(compare):
+def test_a_new_helper_takes_the_place_of_a_lost_one(compare, place):
+    output = compare("kill", status=0)
+    assert "Net: 3 of 3 batches were split" in output and "was ended by SIGKILL" in output
+    assert len(report_in(place)["runs"][1]["helpers"]) == 1
+
+
+@pytest.mark.prerelease
+@pytest.mark.slow
+def test_calls_without_helpers_count_as_whole(compare, in_helpers):
+    in_helpers("import os; os._exit(1) if os.path.exists('started') else open('started', 'w')")
     output = compare("kill", status=0)
     assert "Net: 1 of 3 batches were split" in output and "was ended by SIGKILL" in output
 

@@ -39,7 +39,7 @@ def sentence(plain: CommandRun, split: CommandRun) -> str:
     subject = "splitting" if after.auto else "the variable"
     cause = _cause(before, after)
     if fullest is not after and after.peak_bytes < _NOTABLE_RATIO * before.peak_bytes:
-        cause = "Only the script's own peak falls. Each helper holds a copy of all weights"
+        cause = "Only the script's own peak falls. A helper keeps frozen weights while it has room"
     return (
         f"But {subject} {'hardly helps' if ratio < 1 else 'does not help'} here: the peak of "
         f"memory is {ratio:.2f} times the plain run's. {cause}"

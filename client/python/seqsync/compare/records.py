@@ -154,8 +154,9 @@ class HelperRecord(NamedTuple):
     reserved_bytes: int | None
     outside_bytes: int
 
-    def write(self, folder: str, script: int) -> None:
-        _write(Path(folder, f"helper-{script}-{os.getpid()}.json"), self)
+    def write(self, folder: str, script: int, rank: int) -> None:
+        """A new helper replaces the record of a lost one."""
+        _write(Path(folder, f"helper-{script}-{rank}.json"), self)
 
 
 def read_helpers(folder: Path, ranks: dict[int, RankRecord]) -> list[HelperRecord]:

@@ -8,7 +8,7 @@ imports `seqsync.torch`.
     checksums.py   reduces a batch to one number
     facts.py       precision, versions, and what seqsync has split
     _fits.py       which calls fit whole; it forces their turns under `auto`
-    _helpers.py    under `single`, the helpers' memory and the calls that they serve
+    _helpers.py    under `single`, the helpers' memory; it forces and counts the split calls
     _names.py      the name of each tensor of an optimizer
     _buffers.py    the buffers of the trained models
     _graphs.py     the types and weights in the autograd graphs
@@ -56,7 +56,7 @@ def install() -> None:
     _stores.make_read_only()
     if value := os.environ.get(SINGLE_VARIABLE):
         _confine(value)
-    if is_helper():  # It gets no seed, which could hide that a turn has not lent a random stream.
+    if is_helper():  # It gets no seed, which could hide that an order lacks the random states.
         after_import("torch", _watch_helper)
         return
     seed = _seed()
@@ -83,13 +83,12 @@ def _watch_helper(_torch: ModuleType) -> None:
     from seqsync.compare.probe import _helpers, _memory
     from seqsync.compare.records import ProbeRequest
 
-    request = ProbeRequest.of_this_process()
-    _helpers.record_memory(request.folder)
+    _helpers.record_memory(ProbeRequest.of_this_process().folder)
     _memory.leave_out_probe_of_links()
-    _apply(request.variant)  # A copy of the model brings none of seqsync's own patches.
 
 
 def _apply(variant: Variant) -> None:
+    """Helpers need none of this, since the script's patches run before its orders."""
     from seqsync.compare.probe import _dropout, _precision
 
     if not variant.has_dropout:

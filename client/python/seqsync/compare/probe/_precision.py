@@ -4,9 +4,8 @@ It replaces the type wherever Python code chooses one. Both runs get the same ch
 matter that they draw other random numbers than the script's own types would. A tensor that this
 misses makes the run fail, or shows in the precision that the run records.
 
-A function mode would need no list of functions, but would reach neither the helpers of `single` nor
-the recomputation of a checkpoint. `torch.empty` is left alone, since native code may fill it with
-values of a fixed size.
+A function mode would need no list of functions, but would not reach the recomputation of a
+checkpoint. `torch.empty` is left alone, since native code may fill it with values of a fixed size.
 """
 
 from __future__ import annotations

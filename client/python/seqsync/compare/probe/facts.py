@@ -6,7 +6,8 @@ import gc
 import os
 import platform
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -86,10 +87,8 @@ def _allows_tf32(has_convolutions: bool) -> bool:
     return bool(in_products or (has_convolutions and in_convolutions))
 
 
-def update_split(
-    record: RankRecord, batches: Mapping[nn.Module, tuple[int, int]] | None = None
-) -> None:
-    """Asks seqsync only if the run has loaded it. `batches` replace the models' own counts."""
+def update_split(record: RankRecord) -> None:
+    """Asks seqsync only if the run has loaded it."""
     if links := sys.modules.get("seqsync.torch._transport.gpu_links"):
         record.links = dict(links.measured)
     if ddp_group := sys.modules.get("seqsync.torch._split.backward.ddp_group"):
@@ -101,23 +100,35 @@ def update_split(
         )
     if not (turns := sys.modules.get("seqsync.torch._split.adapter.adapter")):
         return
+    reports = turns.reports()
     if record.variable:
-        # Any part of a split call may round differently, also a frozen one or a teacher's.
-        contexts = [adapter.context for adapter, report in turns.reports() if report.batches.split]
-        types = {layer.dtype for x in contexts for layer in x.runtime.jobs.layers}
-        weights = [weight for x in contexts for weight in x.module.parameters()]
-        record.rounding_precision = precision_of(types, weights)
-    record.models = [
-        SplitModel(
-            name=type(adapter.context.module).__name__,
-            is_trained=adapter.record.has_split_training,
-            split_batches=split,
-            whole_batches=whole,
-            flops_share=report.split_share,
-            activation_share=report.activation_share,
-            gathers=[tuple(gather) for gather in report.gathers[:_GATHERS_MAX]],
-            has_other_masks=adapter.context.runtime.dropout.has_other_masks,
-        )
-        for adapter, report in turns.reports()
-        for split, whole in [(batches or {}).get(adapter.context.module, report.batches)]
-    ]
+        contexts = [adapter.context for adapter, report in reports if report.batches.split]
+        record.rounding_precision = precision_of_split(contexts, (x.module for x in contexts))
+    record.models = []
+    for adapter, report in reports:
+        module = adapter.context.module
+        has_other_masks = adapter.context.runtime.dropout.has_other_masks
+        model = split_model(module, adapter.record, report, report.batches, has_other_masks)
+        record.models.append(model)
+
+
+def precision_of_split(contexts: Iterable[Any], modules: Iterable[nn.Module]) -> str:
+    """Any part of a split call may round differently, also a frozen one or a teacher's."""
+    types = {layer.dtype for x in contexts for layer in x.runtime.jobs.layers}
+    return precision_of(types, [weight for x in modules for weight in x.parameters()])
+
+
+def split_model(
+    module: nn.Module, steps: Any, report: Any, batches: tuple[int, int], has_other_masks: bool
+) -> SplitModel:
+    """Takes a model's `StepRecord` with its `report`, and the numbers of split and whole calls."""
+    return SplitModel(
+        name=type(module).__name__,
+        is_trained=steps.has_split_training,
+        split_batches=batches[0],
+        whole_batches=batches[1],
+        flops_share=report.split_share,
+        activation_share=report.activation_share,
+        gathers=[tuple(gather) for gather in report.gathers[:_GATHERS_MAX]],
+        has_other_masks=has_other_masks,
+    )

@@ -90,7 +90,7 @@ class StepRecorder:
             _patches.reductions(self._reduce)
         _memory.leave_out_probe_of_links()
         after_import("seqsync.torch._split.calls.fitting_facts", self._fits.install)
-        after_import("seqsync.torch._split.helpers.ordering", self._calls.install)
+        after_import("seqsync.torch._single.calls", self._calls.install)
         _patches.accelerate_optimizer.wrap(self._new_optimizer_of_accelerate)
         _patches.accelerate_loaders.wrap(self._outer_batches)
         _patches.sharded_norms.wrap(self._clip_of_fsdp1, self._step_of_deepspeed)
@@ -307,7 +307,7 @@ class StepRecorder:
             step.seconds += now - self._last_update_end
             _memory.end_of(PeakPhase.UPDATE)
             _memory.write_to(record, before.trained)
-            facts.update_split(record, self._calls.batches())
+            facts.update_split(record)
             self._fits.write_to(record)
             self._calls.write_to(record)
             self._update_precision(record, before.trained)
