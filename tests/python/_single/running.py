@@ -1,9 +1,10 @@
 """Runs the scripts for one GPU in scripts/, plainly and under SEQSYNC_SPLIT=single.
 
 Starting a script with its helpers takes long. So one process runs several *cases*, which are
-functions of the script. Each returns its results, and the debug log shows its turns.
+functions of the script. Each returns its results, and the debug log shows its routes.
 """
 
+import json
 import re
 import shutil
 import sys
@@ -40,19 +41,18 @@ class Case(NamedTuple):
     log: str
 
     @property
-    def turns(self):
-        """Counts the calls whose last route is a turn."""
-        routes = re.findall(r"rank 0: \S+ \w+ (begins again and )?(takes a turn)?", self.log)
-        last = [
-            x
-            for x, following in zip(routes, [*routes[1:], ("",)], strict=False)
-            if not following[0]
-        ]
-        return sum(bool(turn) for _, turn in last)
+    def routes(self):
+        """Has each long call's route and its cause, such as ("runs whole", "it is ...")."""
+        return re.findall(r"seqsync: \w+ (is split|runs whole), since ([^;\n]*)", self.log)
 
     @property
-    def copies(self):
-        return self.log.count("needs a new copy")
+    def splits(self):
+        """Counts the split calls. They count only if the helpers have held a shard."""
+        return sum(route == "is split" for route, _ in self.routes) * self.notes("has shards")[0]
+
+    def notes(self, name):
+        """Returns the values that the script has passed to `common.note`."""
+        return list(map(json.loads, re.findall(rf"^== {name}: (.*)", self.log, re.M)))
 
     @property
     def warnings(self):
@@ -114,14 +114,8 @@ def compare(place, machine, script, *names, **variables):
     plain = run(place, machine, script, *names, split="", **variables)
     split = run(place, machine, script, *names, **variables)
     assert list(split.cases) == list(plain.cases) == list(names)
-    for name, case in split.cases.items():
-        torch.testing.assert_close(
-            case.results,
-            plain.cases[name].results,
-            rtol=1e-4,
-            atol=2e-5,
-            msg=lambda text, name=name, case=case: f"{name}: {text}\n{case.log}",
-        )
+    misses = [x for name in names for x in _misses(name, split.cases[name], plain.cases[name])]
+    assert not misses, "\n\n".join(misses)
     assert split.output == plain.output, (split.output, plain.output)
     assert split.files.keys() == plain.files.keys(), split.files.keys() ^ plain.files.keys()
     texts = [name for name in split.files if name.endswith(".txt")]
@@ -129,6 +123,35 @@ def compare(place, machine, script, *names, **variables):
     return split.cases
 
 
-def routes(cases):
-    """Returns the turns, the new copies and the warnings of each case."""
-    return {name: (x.turns, x.copies, x.warnings) for name, x in cases.items()}
+def _misses(name, case, plain):
+    """Small values, such as most gradients, get a smaller absolute tolerance."""
+    assert case.results.keys() == plain.results.keys(), name
+    for key, expected in plain.results.items():
+        largest = expected.double().abs().max().item() if expected.numel() else 0
+        rtol, atol = 1e-4, min(2e-5, 1e-3 * largest + 1e-8)
+        if expected.dtype == torch.bfloat16:
+            rtol, atol = 0, 2e-2 * largest
+        try:
+            torch.testing.assert_close(case.results[key], expected, rtol=rtol, atol=atol)
+        except AssertionError as error:
+            yield f"{name}, {key}: {error}\n{case.log}"
+            return
+
+
+def check_routes(cases, expected):
+    """`expected` has each case's split calls, or those and a pattern for each of its warnings."""
+    wanted = {name: x if isinstance(x, tuple) else (x,) for name, x in expected.items()}
+    found = {}
+    for name, case in cases.items():
+        patterns = wanted[name][1:]
+        named = (next((x for x in patterns if re.search(x, text)), text) for text in case.warnings)
+        found[name] = case.splits, *named
+    differing = {name: found[name] for name in wanted if found[name] != wanted[name]}
+    assert not differing, "\n".join(f"{x}: {y}, not {wanted[x]}" for x, y in differing.items())
+
+
+def check(place, machine, script, expected, **variables):
+    """Compares the `expected` cases with the plain run, and checks their routes."""
+    cases = compare(place, machine, script, *expected, **variables)
+    check_routes(cases, expected)
+    return cases

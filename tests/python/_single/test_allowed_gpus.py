@@ -1,12 +1,13 @@
 """Under SEQSYNC_SPLIT=single, helpers take only the GPUs that the user has allowed."""
 
+import mock_gpu
 import pytest
 import real_gpu
 from support.processes import finish
 
 from seqsync._launching import gpus
 
-from .running import CPUS, GPUS, variables_for
+from .running import CPUS, GPUS, Machine, on, run, variables_for
 
 
 @pytest.mark.parametrize(
@@ -34,7 +35,7 @@ def run_with_list(place, machine, body, given):
     place.environment.pop(gpus.VISIBLE, None)
     if given is not None:
         variables[gpus.VISIBLE] = given
-    body = f"import os, subprocess, sys\nNAME = {gpus.VISIBLE!r}\n{body}"
+    body = f"import os, sys, time\nNAME = {gpus.VISIBLE!r}\n{body}"
     return finish(place.python(body, **variables))
 
 
@@ -73,14 +74,21 @@ os.environ[NAME] = "2,3,5,-1,6"
 import psutil, torch
 from torch import nn
 
+def gpus_of_helpers():
+    commands = {x: x.info["cmdline"] or [] for x in psutil.process_iter(["cmdline"])}
+    helpers = [x for x, words in commands.items() if words[3:4] == [str(os.getpid())]]
+    return sorted(x.environ()[NAME] for x in helpers)
+
 layer = nn.TransformerEncoderLayer(16, 2, 16, dropout=0, batch_first=True)
-helpers = [x for x in psutil.Process().children() if "single.serve" in x.cmdline()[2]]
-print(*sorted(x.environ()[NAME] for x in helpers))
+deadline = time.monotonic() + 60
+while len(gpus_of_helpers()) < 2 and time.monotonic() < deadline:  # Their keepers start them.
+    time.sleep(0.05)
+print(*gpus_of_helpers())
 
 os.environ[NAME] = "2,3"
 model = nn.TransformerEncoder(layer, 2).cuda()
 model(torch.randn(1, 1100, 16, device="cuda"))
-print(len(psutil.wait_procs(helpers, timeout=60)[0]), "have ended")
+print(*gpus_of_helpers())
 """
 
 
@@ -90,5 +98,31 @@ def test_helpers_keep_off_the_gpus_that_the_script_excludes(place):
     if real_gpu.found():
         real_gpu.skip_for_mock("8 GPUs")
     output, log = run_with_list(place, GPUS, EXCLUDING, None)
-    assert output == "3 5\n2 have ended\n"
-    assert "the script has excluded a helper's GPU" in log
+    assert output == "3 5\n3\n"
+    assert "starts new helpers, since the script has excluded a helper's GPU" in log
+
+
+# The mock's GPUs are separate in each process, so a helper itself stands in for a colleague's job.
+OTHER_JOBS = """
+import ctypes, os, sys
+gib = {"1": 14, "2": 11}.get(os.environ.get("CUDA_VISIBLE_DEVICES"))
+if gib and "single.serve" in "".join(sys.orig_argv):
+    ctypes.CDLL(None).cudaMalloc(ctypes.byref(ctypes.c_void_p()), ctypes.c_size_t(gib << 30))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.prerelease
+@on(Machine(3, has_gpus=True))
+def test_a_full_gpu_is_left_out_and_a_lack_of_memory_ends_only_one_call(place, machine):
+    (place.folder / "sitecustomize.py").write_text(OTHER_JOBS)
+    place.environment["PYTHONPATH"] += f":{place.folder}"
+    settings = mock_gpu.settings(without_values=1, longest_index=250_000, memory_mib=16 << 10)
+    names = "short", "too_long_for_a_helper", "too_long_for_the_script"
+    short, helper, script = run(place, machine, "sizes.py", *names, **settings).cases.values()
+    assert short.warnings == ["helpers leave out GPU 1, since most of that memory is in use"]
+    assert [x.notes("gpus") for x in (short, helper, script)] == [[["2"]]] * 3
+    assert [x.splits for x in (short, helper, script)] == [1, 2, 2]
+    assert "the helper on GPU 2" in helper.notes("error")[0]
+    assert "out of memory" in script.notes("error")[0]
+    assert "helper" not in script.notes("error")[0]

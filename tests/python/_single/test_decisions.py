@@ -7,7 +7,7 @@ import mock_gpu
 import pytest
 from support.processes import SEQCTL, finish, line, until
 
-from .running import CPUS, FOUR_GPUS, GPUS, compare, on, routes, run, start
+from .running import CPUS, FOUR_GPUS, GPUS, check, on, run, start
 
 pytestmark = [pytest.mark.slow, pytest.mark.prerelease]
 
@@ -15,15 +15,14 @@ WITHOUT_VALUES = mock_gpu.settings(without_values=1, longest_index=250_000)
 
 
 @on(GPUS, FOUR_GPUS)
-def test_a_call_that_fits_takes_a_turn_only_if_that_is_faster(place, machine):
+def test_a_call_that_fits_is_split_only_if_that_is_faster(place, machine):
     cases = run(
         place, machine, "sizes.py", "short_and_long", split="single", **WITHOUT_VALUES
     ).cases
-    found = re.findall(
-        r"Denoiser (takes a turn|runs whole), since (.*?)[;\n]", cases["short_and_long"].log
-    )
-    assert [route == "takes a turn" for route, _ in found] == [True, False, True, True, False]
-    assert found[3][1] == "it fits, but is predicted to be faster in a turn"
+    unmeasured = "is split", "no call like it has been measured"
+    faster = "is split", "it fits, but is predicted to be faster when split"
+    whole = "runs whole", "it is predicted to fit, and to be no faster when split"
+    assert cases["short_and_long"].routes == [unmeasured, whole, unmeasured, faster, whole]
 
 
 @on(GPUS, FOUR_GPUS)
@@ -31,12 +30,12 @@ def test_it_finishes_on_gpus_that_are_too_small_or_says_why_not(place, machine):
     plain = run(place, machine, "sizes.py", "long", split="", **WITHOUT_VALUES)
     peak = plain.cases["long"].results["peak"].item()
     small = WITHOUT_VALUES | mock_gpu.settings(memory_mib=peak >> 20)
-    split = run(place, machine, "sizes.py", "long_without_helper", split="single", **small)
-    assert split.cases["long_without_helper"].turns == 1
-    assert "out of memory" in split.output
-    assert (
-        "the script has lost its helpers: the helper on GPU 1 was ended by SIGKILL" in split.output
-    )
+    case = run(place, machine, "sizes.py", "long", split="single", **small).cases["long"]
+    assert case.splits == 2
+    assert "over 70 % of the memory" in case.routes[1][1]
+    small["SEQSYNC_SPLIT_ABOVE"] = 1_000_000
+    case = run(place, machine, "sizes.py", "long", split="single", **small).cases["long"]
+    assert "seqsync: Denoiser ran whole, since its batch counts as short" in case.notes("error")[0]
 
 
 @on(GPUS)
@@ -51,22 +50,23 @@ def test_the_prediction_counts_the_casts_of_a_frozen_head(place, machine):
 @on(GPUS, FOUR_GPUS)
 def test_accumulated_gradients_stay_on_the_gpu(place, machine):
     case = run(place, machine, "sizes.py", "accumulation", **WITHOUT_VALUES).cases["accumulation"]
-    assert case.turns == 2
+    assert case.splits == 2
     assert case.results["gradients"] > 1 << 28  # from which size a data-parallel rank parks them
     assert case.results["to host"] < case.results["gradients"] / 100
 
 
 @on(CPUS, GPUS, FOUR_GPUS)
-def test_the_limit_tiles_and_the_report(place, machine):
-    variables = dict(SEQSYNC_SPLIT_ABOVE=1040, SEQSYNC_TILE_TOKENS=100)
-    case = compare(place, machine, "loops.py", "variables", **variables)["variables"]
-    assert routes({"": case}) == {"": (3, 0, [])}  # The first is measured, and the second is short.
-    case = run(place, machine, "loops.py", "variables", SEQSYNC_EXPLAIN=1, **variables)
-    assert "tiles" in case.output + case.cases["variables"].log
+def test_the_limit_and_the_report(place, machine):
+    # The first call is measured, and the second is short.
+    expected = {"variables": (3, "SEQSYNC_TILE_TOKENS has no effect")}
+    check(place, machine, "loops.py", expected, SEQSYNC_SPLIT_ABOVE=1040, SEQSYNC_TILE_TOKENS=100)
+    output = run(place, machine, "loops.py", "variables", SEQSYNC_EXPLAIN=1).output
+    assert output.count("seqsync: the first training step of Denoiser") == 1
+    assert "blocks" in output and "scaled_dot_product_attention" in output, output
 
 
 @on(CPUS, GPUS, FOUR_GPUS)
-def test_seqctl_shows_the_turns(place, machine):
+def test_seqctl_shows_the_split_calls(place, machine):
     process, _ = start(place, machine, f"single:{machine.size}", "failures.py", "waiting")
     assert line(process) == "trained"
     (socket,) = place.tmp.glob("seqsync-*/seqsync.sock")

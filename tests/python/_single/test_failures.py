@@ -1,46 +1,79 @@
 """A script under SEQSYNC_SPLIT=single outlives its helpers, and none of them outlives it."""
 
+import os
+import re
 import signal
 
 import pytest
 from support.processes import finish, line
 
-from .running import CPUS, FOUR_GPUS, GPUS, compare, on, routes, start
+from .running import CPUS, FOUR_GPUS, GPUS, compare, on, start
 
 pytestmark = pytest.mark.slow
 
-# The turns that each case completes before it loses a helper
-TURNS = {
-    "at_start": 0,
-    "while_job_forms": 0,
-    "between_calls": 1,
-    "in_forward": 1,
-    "before_backward": 2,
-    "in_backward": 2,
-    "among_swapped_blocks": 1,
-}
-IN_CI = ("in_backward", GPUS), ("in_forward", CPUS), ("while_job_forms", CPUS)
+HELPER = "(helper [1-3]|the helper on GPU [1-3])"
+KILLED = f"{HELPER} was ended by SIGKILL"
+STEP_SECONDS = 15
 
 
-@pytest.mark.parametrize(
-    ("moment", "machine"),
-    [
-        pytest.param(*x, marks=pytest.mark.thorough if x in IN_CI else pytest.mark.prerelease)
-        for x in ((moment, machine) for moment in TURNS for machine in (CPUS, GPUS, FOUR_GPUS))
-    ],
-    ids=str,
-)
-def test_the_script_goes_on_alone_if_a_helper_dies(place, moment, machine):
-    case = compare(place, machine, "failures.py", moment)[moment]
-    assert case.turns == TURNS[moment], case.log
-    assert case.warnings and all("was ended by SIGKILL" in x for x in case.warnings), case.log
+def check_failures(place, machine, expected, **variables):
+    """`expected` has the split calls of each case, and the pattern of its one error, if any."""
+    cases = compare(place, machine, "failures.py", *expected, **variables)
+    for name, (splits, pattern) in expected.items():
+        errors = cases[name].notes("error")
+        assert [bool(re.search(pattern, x)) for x in errors] == [True] * bool(pattern), errors
+        assert cases[name].splits == splits, cases[name].log
+    return cases
+
+
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["2-cpus"])
+@on(CPUS, GPUS, FOUR_GPUS)
+def test_new_helpers_follow_a_death_or_a_signal(place, machine):
+    expected = {
+        "dies_with_kept_tensor": (2, f"split over helpers that are gone, since {KILLED}"),
+        "dies_in_forward": (3, f"^Error: {KILLED}"),
+        "handler_returns": (3, ""),
+        "interrupted": (3, "^KeyboardInterrupt"),
+        "preempted_in_hang": (3, "^RuntimeError: preempted"),
+        "cannot_restart": (1, ""),
+    }
+    cases = check_failures(place, machine, expected)
+    (warning,) = cases["dies_with_kept_tensor"].warnings
+    assert re.match(f"the script starts new helpers, since {KILLED}", warning)
+    assert cases["preempted_in_hang"].notes("seconds")[0] < 30
+    (warning,) = cases["cannot_restart"].warnings
+    assert re.search(f"runs unsplit, since the script has no helpers: {HELPER} has ended", warning)
+
+
+@pytest.mark.thorough
+@pytest.mark.cases(in_ci=["2-gpus"])
+@on(CPUS, GPUS, FOUR_GPUS)
+def test_a_backward_pass_names_a_dead_helper(place, machine):
+    check_failures(place, machine, {"dies_in_backward": (3, f"^Error: {KILLED}")})
 
 
 @pytest.mark.prerelease
 @on(CPUS, GPUS, FOUR_GPUS)
-def test_turns_go_on_after_ctrl_c(place, machine):
-    cases = compare(place, machine, "failures.py", "interrupted", "interrupted_in_copy")
-    assert routes(cases) == {"interrupted": (5, 0, []), "interrupted_in_copy": (5, 0, [])}
+def test_a_helper_dies_outside_the_passes(place, machine):
+    expected = {
+        "dies_at_start": (1, ""),
+        "dies_between_calls": (3, ""),
+        "dies_before_backward": (3, f"^Error: {KILLED}"),
+    }
+    check_failures(place, machine, expected)
+
+
+@pytest.mark.prerelease
+@on(CPUS, GPUS)
+def test_a_hang_ends_at_the_step_timeout(place, machine):
+    expected = {
+        "hangs_between_calls": (3, ""),
+        "hangs_in_forward": (3, f"^Error: .*{HELPER}"),
+        "hangs_in_backward": (3, f"^Error: .*{HELPER}"),
+    }
+    cases = check_failures(place, machine, expected, SEQSYNC_STEP_TIMEOUT=f"{STEP_SECONDS}s")
+    assert max(x for case in cases.values() for x in case.notes("seconds")) < 2 * STEP_SECONDS
 
 
 @pytest.mark.thorough
@@ -49,7 +82,9 @@ def test_turns_go_on_after_ctrl_c(place, machine):
 def test_no_process_outlives_a_killed_script(place, machine):
     process, _ = start(place, machine, f"single:{machine.size}", "failures.py", "waiting")
     assert line(process) == "trained"
-    assert len(place.processes("single.serve")) == machine.size - 1
+    helpers = place.processes("single.serve")
+    assert len(helpers) == machine.size - 1
+    os.kill(helpers[0], signal.SIGSTOP)  # It cannot notice the script's end by itself.
     process.kill()
     finish(process, -signal.SIGKILL)
     place.wait_for_end()

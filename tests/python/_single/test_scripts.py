@@ -1,124 +1,90 @@
 """Scripts for one GPU get the plain run's numbers, output and files under SEQSYNC_SPLIT=single."""
 
-import re
-
 import pytest
 from _sharded.kernels.libraries import INSTALLED
 from support.processes import finish
 
-from .running import CPUS, FOUR_GPUS, GPUS, THREE_CPUS, compare, on, routes, start, variables_for
+from .running import CPUS, FOUR_GPUS, GPUS, THREE_CPUS, check, on, variables_for
 
 pytestmark = pytest.mark.slow
 
-# The turns of each case, and the new copies that it needs
+# The split calls of each case, and its warnings
 LOOPS = {
-    "variables": (4, 0),
-    "late_lora": (4, 1),
-    "environment": (4, 0),
-    "replaced_partial": (4, 1),
-    "patched_library": (4, 2),
-    "hidden_weight": (4, 1),
-    "swapped_average": (8, 0),
-    "block_swapping": (4, 0),
-    "own_arguments": (4, 0),
-    "sparse_gradients": (4, 0),
-    "weight_hooks": (4, 0),
-    "other_thread": (4, 0),
-    "implicit_methods": (4, 0),
-    "notebook": (4, 1),
-    "rearranged_weights": (4, 3),
-    "swapped_adapters": (4, 1),
-    "reordered_after_call": (4, 0),
-    "local_class": (4, 0),
-    "own_vae": (2, 0),
-    "global_hook": (4, 0),
-    "replaced_weight": (4, 1),
-    "settings_in_backward": (4, 0),
-    "uncalled_library": (4, 0),
+    "variables": 4,
+    "late_lora": 4,
+    "patched_library": 4,
+    "weight_outside_the_model": 4,
+    "swapped_average": 8,
+    "block_swapping": 4,
+    "own_arguments": 4,
+    "sparse_gradients": (4, "embedding .* the sum of its gradients would be dense"),
+    "weight_hooks": 4,
+    "other_thread": 4,
+    "notebook": 4,
+    "rearranged_weights": 4,
+    "replaced_weight": 4,
+    "cast_between_calls": 4,
+    "swapped_adapters": 4,
+    "reordered_after_call": 4,
+    "own_vae": 2,
+    "global_hook": 4,
+    "temporary_hook": 8,
+    "step_cache": 6,
+    "effects": 4,
+    "all_children": 5,
 }
-# What the one warning of each case says
-WHOLE = {
-    "temporary_hook": "still needs the helpers' copy",
-    "alias_of_a_function": "different values to the backward method",
-    "alias_as_default": "call it by its class",
-    "module_argument": "one of its arguments is a Identity",
-    "network": "calls sendto",
-    "native_write": "uses sqlite3.connect",
-    "imported_ctypes": "uses ctypes",
-    "alias_of_system": "uses system",
-    "native_in_list": "uses commands",
-    "native_as_default": "in a default of",
-    "native_beside_type": "may use command,",
-    "open_database": "uses database.execute|Connection cannot be sent",  # by the first rank there
-    "file_in_backward": "writes a file",
-    "derivative": "torch.autograd.grad repeats the call",
-    "compiled_model": "compile each of its layers",
-    "data_parallel": "SEQSYNC_SPLIT=auto",
-}
+# The drawn scripts make such changes too.
+OUTSIDE_CI = """patched_library notebook rearranged_weights replaced_weight swapped_adapters
+    reordered_after_call global_hook temporary_hook""".split()
 
 
 @pytest.mark.oldest
-@pytest.mark.cases(prerelease=["3-cpus", "2-gpus", "4-gpus"])
+@pytest.mark.cases(in_ci=["2-cpus"])
 @on(CPUS, THREE_CPUS, GPUS, FOUR_GPUS)
 def test_loops_that_change_their_model(place, machine):
-    expected = {name: (*counts, []) for name, counts in LOOPS.items()}
+    expected = {name: x for name, x in LOOPS.items() if machine != CPUS or name not in OUTSIDE_CI}
     if machine.has_gpus:  # The mock cannot run the kernels of sparse tensors.
         del expected["sparse_gradients"]
-    assert routes(compare(place, machine, "loops.py", *expected)) == expected
+    check(place, machine, "loops.py", expected)
 
 
 @pytest.mark.thorough
-@pytest.mark.cases(prerelease=["2-gpus", "4-gpus"])
+@pytest.mark.cases(in_ci=["2-cpus"])
 @on(CPUS, GPUS, FOUR_GPUS)
-def test_what_runs_whole_says_so_once_and_has_its_effects_once(place, machine):
-    cases = compare(place, machine, "loops.py", *WHOLE)
-    for name, cause in WHOLE.items():
-        count = 2 if name == "file_in_backward" else 1  # for that pass, and for the later calls
-        are_named = [bool(re.search(cause, x)) for x in cases[name].warnings]
-        assert are_named == [True] * count, cases[name].log
-    assert cases["temporary_hook"].turns == 4
-
-
-@pytest.mark.prerelease
-@on(CPUS, GPUS, FOUR_GPUS)
-def test_a_repeat_that_has_other_outputs_is_refused(place, machine):
-    process, _ = start(
-        place, machine, f"single:{machine.size}", "loops.py", "changed_before_repeat"
-    )
-    _, log = finish(process, 1)
-    assert "UnsupportedError: an unsplit repeat of the call" in log
-
-
-@pytest.mark.prerelease
-@on(CPUS, GPUS, FOUR_GPUS)
-def test_compiled_layers(place, machine):
-    cases = compare(place, machine, "loops.py", "compiled_layers")
-    assert routes(cases) == {"compiled_layers": (4, 0, [])}
+def test_what_runs_whole_or_uncompiled_says_so_once(place, machine):
+    expected = {
+        "checkpointed_model": (0, "runs unsplit, since it is checkpointed as a whole"),
+        "compiled_layers": (4, "the compiled layers of Denoiser run uncompiled"),
+        "compiled_model": (0, "compile each of its layers"),
+        "data_parallel": (0, "SEQSYNC_SPLIT=auto"),
+    }
+    check(place, machine, "loops.py", expected)
 
 
 @pytest.mark.thorough
-@pytest.mark.cases(prerelease=["2-gpus", "4-gpus"])
+@pytest.mark.cases(in_ci=["2-cpus"])
 @on(CPUS, GPUS, FOUR_GPUS)
-def test_trainer_trl_and_a_pipeline_with_its_vae(place, machine):
-    turns = {"trainer": 5, "pipeline": 3}
+def test_transformers_trl_and_diffusers(place, machine):
+    expected = {"trainer": 5, "padded_checkpoints": 1, "generate": 1}
+    expected |= {"pipeline": 3, "wan_lora": 1, "first_block_cache": 6}
     if not machine.has_gpus:  # The mock cannot run the Triton kernel of TRL's loss.
-        turns["trl"] = 5
-    cases = compare(place, machine, "frameworks.py", *turns, "generate")
-    (warning,) = cases.pop("generate").warnings
-    assert "runs unsplit in calls with a cache" in warning
-    assert routes(cases) == {name: (count, 0, []) for name, count in turns.items()}
+        expected["trl"] = 5
+    check(place, machine, "frameworks.py", expected)
+
+
+@pytest.mark.prerelease
+@on(THREE_CPUS, GPUS)
+def test_further_padded_batches_and_step_caches(place, machine):
+    expected = dict.fromkeys(["padded", "padded_reentrant", "padded_own_loss", "wan_encoder"], 1)
+    expected |= dict.fromkeys(["mag_cache", "taylor_cache", "attention_cache"], 6)
+    check(place, machine, "frameworks.py", expected)
 
 
 @pytest.mark.prerelease
 @on(GPUS, FOUR_GPUS)
 def test_offloaded_pipelines(place, machine):
-    expected = {
-        "model_offload": (3, 0, []),
-        "sequential_offload": (3, 0, []),
-        "group_offload": (3, 1, []),  # Its first call finds the order of the layers.
-        "float8": (4, 0, []),
-    }
-    assert routes(compare(place, machine, "frameworks.py", *expected)) == expected
+    expected = {"model_offload": 3, "sequential_offload": 3, "group_offload": 3, "float8": 4}
+    check(place, machine, "frameworks.py", expected)
 
 
 @pytest.mark.prerelease
@@ -127,9 +93,8 @@ def test_quantized_weights_and_an_8_bit_optimizer(place, machine):
     if not INSTALLED.is_dir():
         pytest.skip("deploy/install-kernel-libraries has not run")
     path = f"{INSTALLED}:{place.environment['PYTHONPATH']}"
-    names = "four_bits", "int8_subclass", "float8"
-    cases = compare(place, machine, "frameworks.py", *names, PYTHONPATH=path)
-    assert routes(cases) == dict(zip(names, [(4, 0, []), (2, 0, []), (4, 0, [])], strict=True))
+    expected = {"four_bits": 4, "int8_subclass": 2, "float8": 4}
+    check(place, machine, "frameworks.py", expected, PYTHONPATH=path)
 
 
 @pytest.mark.thorough

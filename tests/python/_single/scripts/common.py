@@ -1,8 +1,13 @@
 """The model and the loop of these scripts. Its import has effects, which must happen once."""
 
+import contextlib
 import ctypes
+import json
 import os
+import random
 import sys
+import traceback
+from pathlib import Path
 
 import torch
 import torch.nn.functional as F
@@ -13,7 +18,6 @@ os.chdir(sys.argv[1])
 ctypes.CDLL(None).system(b"echo imported >> imports.txt")
 
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
-SCRIPT = os.getpid()
 STEPS = 4
 torch.backends.cudnn.allow_tf32 = False
 
@@ -70,12 +74,56 @@ def train(model, before_step=lambda _: None, call=None, weights=None):
     return results | {"losses": torch.tensor(losses), "calls": torch.tensor(model.calls)}
 
 
+def gradients(model):
+    return {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
+
+
+def note(name, value):
+    """Tells the test a value in which the plain run may differ."""
+    print(f"== {name}: {json.dumps(value)}", file=sys.stderr, flush=True)
+
+
+def helpers():
+    """Returns the IDs of this script's living helpers, whose commands name the script's ID."""
+    found = []
+    for entry in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if f"single.serve()\0{os.getpid()}\0".encode() in (entry / "cmdline").read_bytes():
+                found.append(int(entry.name))
+    return sorted(found)
+
+
+def warn_of_small_tensors():
+    """Has seqsync name each operator that runs in the script alone, also in these tiny models."""
+    if os.environ.get("SEQSYNC_SPLIT"):
+        from seqsync.torch._single import alone
+
+        alone.NOTABLE_BYTES = 1
+
+
+def _layouts():
+    """Returns a hash that changes with each sharded result."""
+    module = sys.modules.get("seqsync.torch._single.process")
+    return module.process.layouts if module else 0
+
+
 def main(cases):
+    """A case that fails does not hide the failures of later ones."""
+    status = 0
     for name in sys.argv[2:]:
         print(f"== case {name}", file=sys.stderr, flush=True)
         torch.manual_seed(0)
-        results = cases[name]() | {
-            "stream": torch.rand(2),
-            "on device": torch.rand(2, device=DEVICE),
-        }
-        torch.save({key: x.detach().cpu() for key, x in results.items()}, f"{name}.pt")
+        random.seed(0)
+        layouts = _layouts()
+        try:
+            results = cases[name]()
+            results |= {"stream": torch.rand(2), "on device": torch.rand(2, device=DEVICE)}
+            copies = {key: torch.empty(x.shape, dtype=x.dtype) for key, x in results.items()}
+            torch.save(
+                {key: copies[key].copy_(x.detach()) for key, x in results.items()}, f"{name}.pt"
+            )
+        except Exception:
+            traceback.print_exc()
+            status = 1
+        note("has shards", _layouts() != layouts)
+    sys.exit(status)

@@ -1,142 +1,154 @@
-"""Loops in which a helper dies, or a signal comes. The plain run has no helper to lose."""
+"""Loops in which a helper dies or hangs, or a signal comes. The plain run has no helper to lose."""
 
 import contextlib
 import os
+import select
 import signal
 import sys
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
+import threading
+import time
 
 import common
 import torch
-from common import SCRIPT, Block, Denoiser, train
-
-MOMENT = {"now": ""}
-
-
-def helpers():
-    tasks = Path("/proc/self/task").iterdir()
-    children = [int(x) for task in tasks for x in (task / "children").read_text().split()]
-    return [x for x in children if b"single.serve" in Path(f"/proc/{x}/cmdline").read_bytes()]
+from common import Denoiser, clip, gradients, note, train
 
 
 def kill_a_helper():
-    for pid in helpers()[:1]:
-        os.kill(pid, signal.SIGKILL)
+    for pid in common.helpers()[:1]:
+        with open(os.pidfd_open(pid)) as ended:
+            os.kill(pid, signal.SIGKILL)
+            select.select([ended], [], [])
 
 
-def die_at(moment):
-    if MOMENT["now"] == moment and os.getpid() != SCRIPT:
-        os.kill(os.getpid(), signal.SIGKILL)
+def stop_a_helper():
+    for pid in common.helpers()[:1]:
+        os.kill(pid, signal.SIGSTOP)
 
 
-class Mortal(Block):
-    def forward(self, x):
-        die_at("backward" if torch._C._current_graph_task_id() >= 0 else "forward")
-        if MOMENT["now"] == "interrupt" and os.getpid() == SCRIPT:
-            os.kill(SCRIPT, signal.SIGINT)
-        return super().forward(x)
+@contextlib.contextmanager
+def noting_error():
+    start = time.monotonic()
+    try:
+        yield
+    except (Exception, KeyboardInterrupt) as error:
+        note("error", f"{type(error).__name__}: {error}")
+        note("seconds", time.monotonic() - start)
 
 
-def dying_at(moment):
-    """It happens in the second clip of an update, when there are gradients already."""
-    return train(Denoiser(Mortal), lambda step: MOMENT.update(now=moment * (step == 1)))
+def step(model, x, before_backward=lambda: None):
+    model.zero_grad()
+    y = model(x)
+    before_backward()
+    y.square().mean().backward()
+    return gradients(model) | {"y": y}
 
 
-def at_start():
+def with_event(moment, event):
+    """The event comes in or before the second step. The results are those of the third."""
+    model = Denoiser()
+    x = clip()
+    step(model, x)
+    events = [event]
+
+    def happen(*_):
+        while events:
+            events.pop()()
+
+    if moment == "between calls":
+        happen()
+    elif moment == "in forward":
+        model.blocks[1].register_forward_pre_hook(happen)
+    elif moment == "in backward":
+        model.blocks[1].out.weight.register_hook(happen)
+    with noting_error():
+        step(model, x, happen if moment == "before backward" else lambda: None)
+    return step(model, x)
+
+
+def dies_at_start():
     model = Denoiser()
     kill_a_helper()
-    return train(model)
+    return step(model, clip())
 
 
-def while_job_forms():
-    from seqsync.torch._split.helpers import turn
-
-    open_job = turn.open_job
-    turn.open_job = lambda *args: (kill_a_helper(), open_job(*args))
-    return train(Denoiser())
+def dies_between_calls():
+    return with_event("between calls", kill_a_helper)
 
 
-def between_calls():
-    return train(Denoiser(), lambda step: step == 1 and kill_a_helper())
+def dies_in_forward():
+    return with_event("in forward", kill_a_helper)
 
 
-def in_forward():
-    return dying_at("forward")
+def dies_before_backward():
+    return with_event("before backward", kill_a_helper)
 
 
-def before_backward():
+def dies_in_backward():
+    return with_event("in backward", kill_a_helper)
+
+
+@torch.no_grad()
+def dies_with_kept_tensor():
+    """The script has kept a sharded tensor, of which a part is then gone."""
     model = Denoiser()
-
-    def call(x):
-        output = model(x)
-        if model.calls == 2:
-            kill_a_helper()
-        return output
-
-    return train(model, call=call)
-
-
-def in_backward():
-    return dying_at("backward")
+    kept = []
+    model.blocks[0].register_forward_hook(lambda _module, _inputs, y: kept.append(y))
+    model(clip())
+    kill_a_helper()
+    y = model(clip())
+    with noting_error():
+        kept[0].sum().item()
+    return {"y": y, "kept": kept[1]}
 
 
-class Swapper:
-    """Has one of two blocks on the GPU, and swaps them after each use."""
+def cannot_restart():
+    """No later case has helpers."""
 
-    def __init__(self, blocks):
-        self.pool = ThreadPoolExecutor(1)
-        self.blocks = blocks.requires_grad_(False)
-        blocks[1].cpu()
-        for position, block in enumerate(blocks):
-            block.register_forward_hook(lambda *_, position=position: self.swap(position))
+    def break_python():
+        os.environ["PYTHONHOME"] = os.getcwd()
+        kill_a_helper()
 
-    def swap(self, used):
-        for position, block in enumerate(self.blocks):
-            for p in block.parameters():
-                p.data = p.data.to("cpu" if position == used else common.DEVICE)
+    return with_event("between calls", break_python)
 
 
-def among_swapped_blocks():
-    model = Denoiser(Mortal)
-    model.blocks[0].__class__ = Block
-    model.swapper = Swapper(model.blocks)
-    outputs = []
-    for moment in "", "forward", "":
-        MOMENT["now"] = moment
-        with torch.no_grad():
-            outputs.append(model(common.clip()))
-    return {"outputs": torch.cat(outputs)}
+def hangs_between_calls():
+    return with_event("between calls", stop_a_helper)
+
+
+def hangs_in_forward():
+    return with_event("in forward", stop_a_helper)
+
+
+def hangs_in_backward():
+    return with_event("in backward", stop_a_helper)
 
 
 def interrupted():
     """As in a notebook, the script goes on after Ctrl-C."""
-    model = Denoiser(Mortal, depth=1)
-    MOMENT["now"] = "interrupt"
-    try:
-        with torch.no_grad():
-            model(common.clip())
-    except KeyboardInterrupt:
-        print("interrupted")
-    MOMENT["now"] = ""
-    model.calls = 0
-    return train(model)
+    return with_event("in forward", lambda: signal.raise_signal(signal.SIGINT))
 
 
-def interrupted_in_copy():
-    from seqsync.torch._split.helpers import copies
+def preempted_in_hang():
+    """The handler must run long before the step timeout."""
 
-    dump = copies.dump
+    def on_signal(*_):
+        raise RuntimeError("preempted")
 
-    def interrupt_first(*args):
-        copies.dump = dump
-        os.kill(os.getpid(), signal.SIGINT)
-        return dump(*args)
+    def hang():
+        if common.helpers():
+            stop_a_helper()
+            threading.Timer(1, os.kill, [os.getpid(), signal.SIGTERM]).start()
 
-    copies.dump = interrupt_first
-    with contextlib.suppress(KeyboardInterrupt), torch.no_grad():
-        Denoiser()(common.clip())
-    return train(Denoiser())
+    signal.signal(signal.SIGTERM, on_signal)
+    return with_event("in forward", hang)
+
+
+def handler_returns():
+    """It sets a flag, and the call goes on."""
+    flags = []
+    signal.signal(signal.SIGUSR1, lambda *_: flags.append(None))
+    results = with_event("in backward", lambda: signal.raise_signal(signal.SIGUSR1))
+    return results | {"flags": torch.tensor(len(flags))}
 
 
 def waiting():

@@ -1,11 +1,12 @@
 """Scripts for one GPU that use Trainer, TRL, diffusers and quantized weights."""
 
 import contextlib
+import functools
 import io
 
 import common
 import torch
-from common import DEVICE, Denoiser, train
+from common import DEVICE, Denoiser, gradients, train
 from torch import nn
 
 
@@ -70,19 +71,122 @@ def trl():
     return results_of(SFTTrainer(llama(), arguments, processing_class=tokenizer, **sets))
 
 
+def padded(use_reentrant=None, has_own_loss=False):
+    model = llama().to(DEVICE).train()
+    if use_reentrant is not None:
+        model.gradient_checkpointing_enable({"use_reentrant": use_reentrant})
+    ids = torch.randint(3, 64, (2, 1040)).to(DEVICE)
+    mask = torch.arange(1040, device=DEVICE) < torch.tensor([[1040], [700]], device=DEVICE)
+    labels = None if has_own_loss else ids.where(mask, -100)
+    output = model(input_ids=ids, attention_mask=mask.long(), labels=labels)
+    loss = output.loss
+    if has_own_loss:
+        loss = -(output.logits.log_softmax(-1).gather(-1, ids[..., None])[..., 0] * mask).mean()
+    loss.backward()
+    return gradients(model) | {"loss": loss, "logits": output.logits[:, :700]}
+
+
+padded_checkpoints = functools.partial(padded, use_reentrant=False)
+padded_reentrant = functools.partial(padded, use_reentrant=True)
+padded_own_loss = functools.partial(padded, has_own_loss=True)
+
+
 def generate():
     prompt = torch.tensor(documents()[:1], device=DEVICE)
     model = llama().to(DEVICE).eval()
-    return {"tokens": model.generate(prompt, max_new_tokens=2, do_sample=False)}
+    options = dict(do_sample=False, output_logits=True, return_dict_in_generate=True)
+    output = model.generate(prompt, max_new_tokens=3, **options)
+    assert type(output.sequences) is torch.Tensor
+    return {"tokens": output.sequences, "logits": torch.cat(output.logits)}
+
+
+def wan():
+    import diffusers
+
+    sizes = dict(in_channels=4, out_channels=4, text_dim=8, freq_dim=8, ffn_dim=16, num_layers=2)
+    return diffusers.WanTransformer3DModel(
+        num_attention_heads=2, attention_head_dim=12, patch_size=(1, 1, 1), **sizes
+    )
+
+
+def latents_and_text():
+    return torch.randn(1, 4, 3, 18, 20).to(DEVICE), torch.randn(1, 5, 8).to(DEVICE)
+
+
+def wan_lora():
+    from peft import LoraConfig
+
+    model = wan().to(DEVICE)
+    model.enable_gradient_checkpointing()
+    targets = ["to_q", "to_k", "to_v", "to_out.0"]
+    model.add_adapter(LoraConfig(r=4, target_modules=targets, init_lora_weights=False))
+    latents, text = latents_and_text()
+    y = model(latents, torch.tensor([500], device=DEVICE), text).sample
+    nn.functional.mse_loss(y, latents.flip(-1)).backward()
+    return gradients(model) | {"y": y}
+
+
+@torch.no_grad()
+def with_step_cache(config, model=None):
+    """Runs six denoising steps, of which the cache skips parts."""
+    model = model or wan().to(DEVICE).eval()
+    model.enable_cache(config)
+    runs = []
+    model.blocks[1].attn1.to_q.register_forward_hook(lambda *_: runs.append(None))
+    latents, text = latents_and_text()
+    for time in torch.linspace(900, 200, 6, device=DEVICE):
+        model.time = time
+        with model.cache_context("cond"):
+            latents = latents - 0.02 * model(latents, time[None], text).sample
+    assert len(runs) < 6
+    return {"latents": latents, "runs": torch.tensor(len(runs))}
+
+
+def first_block_cache():
+    from diffusers.hooks import FirstBlockCacheConfig
+
+    return with_step_cache(FirstBlockCacheConfig(threshold=0.3))
+
+
+def mag_cache():
+    from diffusers.hooks import MagCacheConfig
+
+    options = dict(num_inference_steps=6, max_skip_steps=1, mag_ratios=[1.0] * 6)
+    return with_step_cache(MagCacheConfig(**options))
+
+
+def taylor_cache():
+    from diffusers.hooks import TaylorSeerCacheConfig
+
+    config = TaylorSeerCacheConfig(
+        cache_interval=2,
+        disable_cache_before_step=2,
+        taylor_factors_dtype=torch.float32,
+        cache_identifiers=[r"blocks\.\d+\.attn1"],
+    )
+    return with_step_cache(config)
+
+
+def attention_cache():
+    from diffusers.hooks import PyramidAttentionBroadcastConfig
+
+    model = wan().to(DEVICE).eval()
+    config = PyramidAttentionBroadcastConfig(
+        spatial_attention_block_skip_range=2, current_timestep_callback=lambda: model.time
+    )
+    return with_step_cache(config, model)
+
+
+@torch.no_grad()
+def wan_encoder():
+    vae = wan_pipeline().vae.to(DEVICE)
+    return {"latents": vae.encode(torch.randn(1, 3, 5, 64, 64).to(DEVICE)).latent_dist.mode()}
 
 
 def wan_pipeline():
     import diffusers
 
-    sizes = dict(in_channels=4, out_channels=4, text_dim=8, freq_dim=8, ffn_dim=16, num_layers=2)
-    transformer = diffusers.WanTransformer3DModel(
-        num_attention_heads=4, attention_head_dim=12, patch_size=(1, 1, 1), **sizes
-    )
+    transformer = wan()
     statistics = dict(z_dim=4, latents_mean=[0.0] * 4, latents_std=[1.0] * 4)
     vae = diffusers.AutoencoderKLWan(base_dim=2, dim_mult=[1] * 4, num_res_blocks=1, **statistics)
     scheduler = diffusers.FlowMatchEulerDiscreteScheduler()
@@ -172,4 +276,5 @@ def float8():
 
 
 if __name__ == "__main__":
+    common.warn_of_small_tensors()
     common.main(globals())

@@ -3,36 +3,32 @@
 import code
 import contextlib
 import dataclasses
-import functools
 import os
-import socket
 import sqlite3
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from os import system
 
 import common
 import torch
 from common import DEVICE, Block, Denoiser, clip, train
-from safetensors import safe_open
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 SCHEDULE = {"strength": 1.0}
 
 
-# These take turns.
-
-
 class Scheduled(Block):
     def forward(self, x):
-        import common as helpers  # as a function may import the script's files
-
-        return super().forward(x) * SCHEDULE["strength"] * helpers.STEPS / 4
+        return super().forward(x) * SCHEDULE["strength"] * float(os.environ.get("GAIN", 1))
 
 
 def variables():
-    return train(Denoiser(Scheduled), lambda step: SCHEDULE.update(strength=1 - step / 9))
+    def change(step):
+        SCHEDULE.update(strength=1 - step / 9)
+        os.environ["GAIN"] = str(1 + step / 8)
+
+    return train(Denoiser(Scheduled), change)
 
 
 class Lora(nn.Module):
@@ -61,48 +57,7 @@ def late_lora():
     return train(model, change, weights=lambda: [*model.parameters(), *network.parameters()])
 
 
-class ScaledByEnvironment(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx, x):
-        return x * float(os.environ.get("GAIN", 1))
-
-    @staticmethod
-    def backward(ctx, grad):
-        return grad * float(os.environ.get("GAIN", 1))
-
-
-class WithFunction(Block):
-    def forward(self, x):
-        return ScaledByEnvironment.apply(super().forward(x))
-
-
-def environment():
-    import seqsync.torch
-
-    seqsync.torch.register_rule(ScaledByEnvironment, "... -> ...")
-    return train(Denoiser(WithFunction), lambda step: os.environ.update(GAIN=str(1 + step / 8)))
-
-
-def scaled_output(_module, _inputs, output, factor):
-    return output * factor
-
-
-def replaced_partial():
-    model = Denoiser()
-    handles = []
-
-    def change(step):
-        if step in (0, 2):
-            while handles:
-                handles.pop().remove()
-            hook = functools.partial(scaled_output, factor=1 + step)
-            handles.append(model.blocks[0].register_forward_hook(hook))
-
-    return train(model, change)
-
-
 def patched_library():
-    """Only the operands show this change."""
     original = nn.LayerNorm.forward
 
     def change(step):
@@ -111,26 +66,12 @@ def patched_library():
     return train(Denoiser(), change)
 
 
-class Machine:
-    """The search for state does not enter an object that has threads."""
-
-    def __init__(self):
-        self.pool = ThreadPoolExecutor(1)
-        self.gain = nn.Parameter(torch.ones(16, device=DEVICE), requires_grad=False)
-
-
-class WithHiddenWeight(Block):
-    machine = None
-
-    def forward(self, x):
-        return super().forward(x) * self.machine.gain
-
-
-def hidden_weight():
-    """It changes by less than the tolerance for other operands."""
-    model = Denoiser(WithHiddenWeight)
-    WithHiddenWeight.machine = machine = Machine()
-    return train(model, lambda step: machine.gain.data.add_(5e-5 * (step == 2)))
+def weight_outside_the_model():
+    """Only a hook knows it, as it does a steering vector."""
+    model = Denoiser()
+    vector = nn.Parameter(torch.randn(16).to(DEVICE))
+    model.blocks[0].register_forward_hook(lambda _module, _inputs, output: output + vector)
+    return train(model, weights=lambda: [*model.parameters(), vector])
 
 
 def swapped_average():
@@ -157,7 +98,7 @@ class Swapping(Denoiser):
     def __init__(self):
         super().__init__()
         self.blocks.requires_grad_(False).cpu()
-        self.swapper = Machine()
+        self.pool = ThreadPoolExecutor(1)
 
     def forward(self, x):
         self.calls += 1
@@ -165,9 +106,9 @@ class Swapping(Denoiser):
         with torch.no_grad():
             hidden = x
             for block in self.blocks:
-                self.swapper.pool.submit(move, block, DEVICE).result()
+                self.pool.submit(move, block, DEVICE).result()
                 hidden = block(hidden)
-                self.swapper.pool.submit(move, block, "cpu").result()
+                self.pool.submit(move, block, "cpu").result()
         return self.last(x + hidden)
 
 
@@ -186,23 +127,16 @@ class Condition:
 
 
 class Noisy(Denoiser):
-    def load(self, path):
-        """It names a native class that has no module."""
-        return safe_open(path, "pt")
-
-    def forward(self, x, condition, generator):
-        class Local:
-            draw = functools.partial(torch.randn, 8)
-
-        noise = Local.draw(generator=generator).to(x.device)
-        return super().forward(x * condition.gain + noise)
+    def forward(self, x, condition, generator, activation):
+        noise = torch.randn(8, generator=generator).to(x.device)
+        return activation(super().forward(x * condition.gain + noise))
 
 
 def own_arguments():
     model = Noisy()
     nn.utils.parametrizations.weight_norm(model.last)
     generator = torch.Generator().manual_seed(1)
-    return train(model, call=lambda x: model(x, Condition(x.mean()), generator))
+    return train(model, call=lambda x: model(x, Condition(x.mean()), generator, nn.Tanh()))
 
 
 class WithTable(Denoiser):
@@ -236,35 +170,6 @@ def other_thread():
     thread = threading.Thread(target=lambda: results.update(train(Denoiser())))
     thread.start()
     thread.join()
-    return results
-
-
-def append(text):
-    with open("effects.txt", "a") as file:
-        print(text, file=file)
-
-
-class Registered(Block):
-    def __init_subclass__(cls):
-        append("subclass")
-
-
-class Scratch:
-    def __setstate__(self, _):
-        append("loaded")
-
-    def __del__(self):
-        append("freed")
-
-
-def implicit_methods():
-    class Leaf(Registered):
-        pass
-
-    model = Denoiser(Leaf)
-    model.scratch = Scratch()
-    results = train(model)
-    del model.scratch
     return results
 
 
@@ -315,38 +220,23 @@ def rearranged_weights():
 
 def replaced_weight():
     model = Denoiser()
-    replaced = model.last.bias  # as an optimizer keeps it
 
     def change(step):
         if step == 2:
-            model.last.bias = nn.Parameter(torch.ones_like(replaced))
+            model.last.bias = nn.Parameter(torch.ones_like(model.last.bias))
 
     return train(model, change)
 
 
-class ScaledBySetting(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx, x):
-        return x.clone()
+def cast_between_calls():
+    model = Denoiser()
+    dtypes = torch.float32, torch.float32, torch.float64, torch.float64
 
-    @staticmethod
-    def backward(ctx, grad):
-        return grad * (2 if torch.backends.cudnn.benchmark else 1)
+    def call(x):
+        return model(x.to(model.last.weight.dtype)).float()
 
-
-class WithSetting(Block):
-    def forward(self, x):
-        return ScaledBySetting.apply(super().forward(x))
-
-
-def settings_in_backward():
-    import seqsync.torch
-
-    seqsync.torch.register_rule(ScaledBySetting, "... -> ...")
-    torch.backends.cudnn.benchmark = True
-    results = train(Denoiser(WithSetting))
-    torch.backends.cudnn.benchmark = False
-    return results
+    results = train(model, lambda step: model.to(dtypes[step]), call)
+    return {name: x.float() for name, x in results.items()}
 
 
 class Adapter(nn.Linear):
@@ -382,20 +272,7 @@ def reordered_after_call():
     return train(model, call=call)
 
 
-def local_class():
-    """Its method reads a variable that each turn must lend."""
-    gain = [1.0]
-
-    class Local(Block):
-        def forward(self, x):
-            return super().forward(x) * gain[0]
-
-    return train(Denoiser(Local), lambda step: gain.insert(0, 1 + step / 8))
-
-
 def own_vae():
-    """Its class travels by value, with the check that seqsync has put before `encode`."""
-
     class Vae(nn.Module):
         def __init__(self):
             super().__init__()
@@ -417,179 +294,99 @@ def global_hook():
         return train(Denoiser())
 
 
-class Debugged(Block):
-    def forward(self, x):
-        if x.ndim == sqlite3.PARSE_DECLTYPES:
-            sqlite3.connect("never.db")
-        return super().forward(x)
-
-
-def uncalled_library():
-    return train(Denoiser(Debugged))
-
-
-# These run whole.
-
-
 def temporary_hook():
-    """The second call would need a new copy, while the first still needs the present one."""
+    """Two calls with different hooks precede one backward pass."""
     model = Denoiser()
 
     def call(x):
-        with model.blocks[0].register_forward_hook(functools.partial(scaled_output, factor=2)):
+        with model.blocks[0].register_forward_hook(lambda _module, _inputs, output: 2 * output):
             output = model(x)
         return output - model(x)
 
     return train(model, call=call)
 
 
-class ScaledByAttribute(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx, x):
-        return x.clone()
-
-    @staticmethod
-    def backward(ctx, grad):
-        return grad * scaled_output.gain
-
-
-class WithAlias(Block):
-    scale = ScaledByAttribute.apply
-
-    def forward(self, x):
-        return self.scale(super().forward(x))
+def cached_forward(self, x):
+    """As TeaCache does, it reuses the blocks' residual while their input changes little."""
+    kind = type(self)
+    x = self.first(x)
+    if kind.previous is not None:
+        kind.change += ((x - kind.previous).abs().mean() / kind.previous.abs().mean()).item()
+    if kind.previous is None or kind.change > 0.1:
+        kind.change = 0
+        kind.residual = self.blocks[1](self.blocks[0](x)) - x
+        self.calls += 1
+    kind.previous = x
+    return self.last(x + kind.residual)
 
 
-def alias_of_a_function():
-    """No turn lends the attribute of a function, so only the gradients show its change."""
-    return train(Denoiser(WithAlias), lambda step: setattr(scaled_output, "gain", 1 + step // 3))
+@torch.no_grad()
+def step_cache():
+    """Its state is on the model's class, and stays sharded between the calls."""
+
+    class Cached(Denoiser):
+        pass
+
+    model = Cached()
+    Cached.forward, Cached.previous, Cached.change = cached_forward, None, 0
+    x = clip()
+    for _ in range(6):
+        x = x - 0.1 * model(x)
+    assert 1 < model.calls < 6, model.calls
+    return {"x": x, "residual": Cached.residual, "calls": torch.tensor(model.calls)}
 
 
-class WithDefault(Block):
-    def forward(self, x, *, scale=ScaledByAttribute.apply):
-        return scale(super().forward(x))
+def append(text):
+    with open("effects.txt", "a") as file:
+        print(text, file=file)
 
 
-def alias_as_default():
-    return train(Denoiser(WithDefault), lambda step: setattr(scaled_output, "gain", 1 + step // 3))
+def effects():
+    """Each happens as often as in the plain run: in files, a database and the standard output."""
+    database = sqlite3.connect(":memory:", check_same_thread=False)
+    database.execute("create table calls (number)")
 
+    def before_block(_module, _inputs):
+        append("forward")
+        print("forward")
+        os.system("echo native >>effects.txt")
+        database.execute("insert into calls values (1)")
 
-def module_argument():
     model = Denoiser()
-    return train(model, call=lambda x: model(x, nn.Identity()))
-
-
-class Reporting(Block):
-    def forward(self, x):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
-            connection.sendto(b".", "listener")
-        return super().forward(x)
-
-
-def network():
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
-        listener.bind("listener")
-        model = Denoiser(Reporting, depth=1)
-        with torch.no_grad():
-            outputs = [model(clip()) for _ in range(2)]
-        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).sendto(b"end", "listener")
-        messages = len(list(iter(lambda: listener.recv(8), b"end")))
-    return {"outputs": torch.cat(outputs), "messages": torch.tensor(messages)}
-
-
-class Recording(Block):
-    def forward(self, x):
-        with contextlib.closing(sqlite3.connect("calls.db", isolation_level=None)) as database:
-            database.execute("insert into calls values (1)")
-        return super().forward(x)
-
-
-def native_write():
-    with contextlib.closing(sqlite3.connect("calls.db", isolation_level=None)) as database:
-        database.execute("create table calls (number)")
-        results = train(Denoiser(Recording, depth=1))
-        (rows,) = database.execute("select count(*) from calls").fetchone()
-    os.remove("calls.db")
-    return results | {"rows": torch.tensor(rows)}
-
-
-class WithEffect(Block):
-    def forward(self, x):
-        self.effect()
-        return super().forward(x)
-
-
-def with_effect(effect, **attributes):
-    """The lines of effects.txt show how often `effect` has run."""
-    model = Denoiser(WithEffect, depth=1)
-    vars(model.blocks[0]).update(attributes, effect=effect.__get__(model.blocks[0]))
-    return train(model)
-
-
-def imported_ctypes():
-    def effect(_):
-        import ctypes
-
-        ctypes.CDLL(None).system(b"echo ctypes >>effects.txt")
-
-    return with_effect(effect)
-
-
-def alias_of_system():
-    return with_effect(lambda _: system("echo system >>effects.txt"))
-
-
-def open_database():
-    """On a GPU, autograd's thread recomputes the checkpoint."""
-    database = sqlite3.connect("calls.db", isolation_level=None, check_same_thread=False)
-    with contextlib.closing(database):
-        database.execute("create table calls (number)")
-        insert = "insert into calls values (1)"
-        results = with_effect(lambda self: self.database.execute(insert), database=database)
-        (rows,) = database.execute("select count(*) from calls").fetchone()
-    os.remove("calls.db")
-    return results | {"rows": torch.tensor(rows)}
-
-
-def append_natively():
-    """Returns a function that no patch sees."""
-    return functools.partial(system, "echo native >>effects.txt")
-
-
-def native_in_list():
-    return with_effect(lambda self: self.commands[0][0](), commands=[(append_natively(),)])
-
-
-def native_as_default():
-    return with_effect(lambda _, run=system: run("echo default >>effects.txt"))
-
-
-def native_beside_type():
-    def is_partial(x):
-        return type(x) is functools.partial
-
-    def effect(self):
-        if is_partial(self.command):
-            self.command()
-
-    return with_effect(effect, command=append_natively())
-
-
-def file_in_backward():
-    model = Denoiser()
+    model.blocks[0].register_forward_pre_hook(before_block)
     model.blocks[1].register_full_backward_hook(lambda *_: append("backward"))
-    return train(model)
+    with contextlib.closing(database):
+        results = train(model)
+        (rows,) = database.execute("select count(*) from calls").fetchone()
+    return results | {"rows": torch.tensor(rows)}
 
 
-def derivative():
-    x = clip().requires_grad_()
-    return {"gradient": torch.autograd.grad(Denoiser()(x).square().mean(), x)[0]}
+def all_children():
+    """It waits for every child process, as a script may that has forked its writers of videos."""
+    model = Denoiser()
+    results = train(model)
+    for _ in range(2):
+        if os.fork() == 0:
+            os._exit(0)
+    ended = 0
+    with contextlib.suppress(ChildProcessError):
+        while os.wait():
+            ended += 1
+    return results | {"ended": torch.tensor(ended), "later": model(clip())}
+
+
+# These run whole.
 
 
 def compiled_model():
     model = Denoiser()
     with torch.no_grad():
         return {"output": torch.compile(model, backend="eager")(clip())}
+
+
+def checkpointed_model():
+    model = Denoiser()
+    return train(model, call=lambda x: checkpoint(model, x, use_reentrant=False))
 
 
 def data_parallel():
@@ -602,22 +399,6 @@ def data_parallel():
     return results
 
 
-# This one gets an error.
-
-
-class Amplified(Block):
-    def forward(self, x):
-        return super().forward(x) * float(os.environ["AMPLITUDE"])
-
-
-def changed_before_repeat():
-    os.environ["AMPLITUDE"] = "1"
-    loss = Denoiser(Amplified)(clip()).square().mean()
-    os.environ["AMPLITUDE"] = "2"
-    loss.backward(retain_graph=True)
-    loss.backward()
-    return {}
-
-
 if __name__ == "__main__":
+    common.warn_of_small_tensors()
     common.main(globals())

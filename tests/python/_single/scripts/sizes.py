@@ -1,10 +1,11 @@
 """Models of a real width, for mock GPUs without values."""
 
+from pathlib import Path
+
 import common
-import failures
 import mock_gpu
 import torch
-from common import Denoiser
+from common import Denoiser, note
 
 
 def step(model, tokens):
@@ -26,20 +27,54 @@ def short_and_long():
     return peak()
 
 
-def long():
-    step(wide(), 200_000)
-    return peak()
-
-
-def long_without_helper():
-    model = wide()
-    step(model, 200_000)
-    failures.kill_a_helper()
+def attempt(model, tokens):
     try:
-        step(model, 200_000)
+        step(model, tokens)
     except torch.cuda.OutOfMemoryError as error:
-        print(error, *getattr(error, "__notes__", ()))
+        note("error", str(error))
+
+
+def long():
+    model = wide()
+    for _ in range(2):
+        attempt(model, 200_000)
     return peak()
+
+
+def note_gpus():
+    def gpu_of(pid):
+        variables = Path(f"/proc/{pid}/environ").read_text().split("\0")
+        return dict(x.partition("=")[::2] for x in variables)["CUDA_VISIBLE_DEVICES"]
+
+    note("gpus", sorted(map(gpu_of, common.helpers())))
+
+
+def short():
+    step(wide(), 2000)
+    note_gpus()
+    return {}
+
+
+def too_long(tokens):
+    model = wide()
+    attempt(model, tokens)
+    step(model, 2000)
+    note_gpus()
+    return {}
+
+
+def too_long_for_a_helper():
+    return too_long(200_000)
+
+
+def too_long_for_the_script():
+    """It has filled most of its own GPU."""
+    filling = torch.empty(
+        torch.cuda.mem_get_info()[0] - (1 << 30), dtype=torch.uint8, device="cuda"
+    )
+    results = too_long(100_000)
+    del filling
+    return results
 
 
 def accumulation():

@@ -1,0 +1,137 @@
+"""Frozen weights that helpers keep on their mock GPUs, and the ways to change them."""
+
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
+
+import common
+import mock_gpu
+import torch
+from common import DEVICE, clip, gradients, note
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+WIDTH = 160
+WEIGHT_BYTES = 4 * WIDTH * WIDTH
+
+
+class Model(nn.Module):
+    """Has two frozen weights of `WEIGHT_BYTES`."""
+
+    def __init__(self, has_checkpoints=False):
+        super().__init__()
+        self.first = nn.Linear(8, WIDTH)
+        blocks = (nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh()) for _ in range(2))
+        self.blocks = nn.ModuleList(blocks).requires_grad_(False)
+        self.has_checkpoints = has_checkpoints
+        self.to(DEVICE)
+
+    @property
+    def weight(self):
+        return self.blocks[1][0].weight
+
+    def forward(self, x):
+        x = self.first(x)
+        for block in self.blocks:
+            x = checkpoint(block, x, use_reentrant=False) if self.has_checkpoints else block(x)
+        return x[..., :8]
+
+
+@contextlib.contextmanager
+def counting_weights():
+    """Notes how many of the large weights are broadcast in the block."""
+    with mock_gpu.tracing() as trace:
+        yield
+    calls = [x for launch in trace.launches for x in launch.calls]
+    note("sent", sum(x.kind == "broadcast" and x.bytes == WEIGHT_BYTES for x in calls))
+
+
+def steps(model, *changes, before_backward=lambda: None):
+    """Trains once, and again after each change."""
+    results = {}
+    for index, change in enumerate([lambda: None, *changes]):
+        change()
+        model.zero_grad()
+        with counting_weights():
+            y = model(clip())
+            before_backward()
+            y.square().mean().backward()
+        results |= {f"{name} {index}": x for name, x in (gradients(model) | {"y": y}).items()}
+    return results
+
+
+def unchanged():
+    return steps(Model(has_checkpoints=True), lambda: None, lambda: None)
+
+
+def edited():
+    model = Model()
+
+    def swap_rows():
+        model.weight.data[[3, 70]] = model.weight.data[[70, 3]]
+
+    def replace():
+        model.weight.data = model.weight.data.flip(0)
+
+    def change_one():
+        model.weight.data[5, 77] += 0.05
+
+    return steps(model, change_one, swap_rows, replace, lambda: model.weight.neg_(), lambda: None)
+
+
+def edited_between_passes():
+    model = Model()
+    return steps(model, lambda: None, before_backward=lambda: model.weight.data.mul_(1.5))
+
+
+def edited_before_recomputation():
+    model = Model(has_checkpoints=True)
+    return steps(model, lambda: None, before_backward=lambda: model.weight.data.mul_(1.5))
+
+
+def edited_in_call():
+    """A hook merges an adapter into the weight just before its use."""
+    model = Model()
+
+    def merge(*_):
+        model.weight.data.mul_(1.2)
+
+    return steps(model, lambda: model.blocks[1].register_forward_pre_hook(merge), lambda: None)
+
+
+@torch.no_grad()
+def offloaded():
+    """The blocks rest on the host, where the script edits one."""
+    model = Model()
+
+    def move(device):
+        return lambda block, *_: block.to(device) and None
+
+    for block in model.blocks.cpu():
+        block.register_forward_pre_hook(move(DEVICE))
+        block.register_forward_hook(move("cpu"))
+    first = model(clip())
+    model.weight.data[:, 64:96] = 0
+    return {"first": first, "second": model(clip())}
+
+
+@torch.no_grad()
+def edited_by_a_thread():
+    """No operator of the call shows this write, so the call must refuse to return."""
+    model = Model()
+    model(clip())
+    with ThreadPoolExecutor(1) as pool:
+
+        def edit(*_):
+            pool.submit(model.weight.data.mul_, 2).result()
+
+        x = clip()
+        with model.blocks[1].register_forward_pre_hook(edit):
+            try:
+                model(x)
+            except Exception as error:
+                note("error", f"{type(error).__name__}: {error}")
+    return {"later": model(x)}
+
+
+if __name__ == "__main__":
+    common.main(globals())
