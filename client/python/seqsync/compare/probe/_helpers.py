@@ -66,7 +66,7 @@ class CallWatch:
         self._calls = calls
         decision = calls.decision
         calls.is_longer_than_prompt = around(calls.is_longer_than_prompt, self._may_be_long)
-        calls._is_long = around(calls._is_long, self._count)
+        calls.is_long_call = around(calls.is_long_call, self._count)
         decision.decide = around(decision.decide, self._decide)
         decision.decide_for_vae = around(decision.decide_for_vae, self._decide_for_vae)
         calls.split_call.run = around(calls.split_call.run, self._split)
@@ -82,7 +82,7 @@ class CallWatch:
     ) -> Any:
         self._run = run
         counts = self._counts.setdefault(module, _Counts())
-        counts.calls += self._calls._trains(module, inputs) and not self._calls.compat.in_backward()
+        counts.calls += self._calls.trains(module, inputs) and not self._calls.compat.in_backward()
         return original(run, module, vae_method, inputs)
 
     def _decide(
@@ -123,7 +123,7 @@ class CallWatch:
         counts.has_other_masks |= dropout.other_masks > other_masks
         if not model.latest.flops["split"]:
             counts.is_short = True
-        elif self._calls._trains(module, inputs):
+        elif self._calls.trains(module, inputs):
             counts.split += 1
             counts.unforced += not counts.is_forced
         return result
