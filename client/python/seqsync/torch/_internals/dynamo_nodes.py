@@ -150,8 +150,11 @@ _kernel_numbers = itertools.count()
 
 def flex_kernel(node: fx.Node) -> Function:
     """FlexAttention's operator as a function to compile. Unused results of `node` are None."""
-    operator: Any = node.target
-    used = tuple(item.args[1] for item in node.users if item.users)
+    return flex_kernel_of(node.target, tuple(item.args[1] for item in node.users if item.users))
+
+
+def flex_kernel_of(operator: Any, used: tuple[object, ...]) -> Function:
+    """Likewise. Only the results at the positions in `used` are tensors."""
 
     def kernel(*args: Any) -> tuple[Tensor | None, ...]:
         q, k, v, score_mod, block_mask, scale, options, score_captures, mask_captures = args

@@ -297,6 +297,7 @@ SINGLE = Feature(
         "torch.Tensor": "_make_subclass",
         "torch.UntypedStorage": "_new_with_weak_ptr",
         "torch.nn.Module": "_apply",
+        "torch.nn.modules.module": "_global_is_full_backward_hook",
         "torch.library": "_impls",
         "torch._library.custom_ops": "OPDEFS",
         "torch.utils.checkpoint": "_StopRecomputationError",

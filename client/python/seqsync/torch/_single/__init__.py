@@ -22,6 +22,7 @@ Each of these files imports only those above it. Start reading at calls.py and o
     alone.py            runs code in the script alone, on gathered tensors
     hooks.py            the script's hooks on gradients, and its reads of them
     kernels.py          the kernels of other libraries, and the rules that users register
+    flex.py             FlexAttention, with the functions that the script passes to it
     operators.py        PyTorch's operators, and where a split begins
     model_code.py       surrounds the model's code in a call and in a recomputation
     checkpoints.py      activation checkpoints

@@ -40,6 +40,7 @@ _COMMUNICATING = (
     *(group.LinearMap, halos.JoinAgain, head_chunks.Chunks, trace.Switch),
     *(host.HostAttention, device.DeviceAttention, script.ToHeads, script.ToTokens),
 )
+OF_SHARD = "seqsync shard"  # in the metadata of a node that the script's code has got
 _BUSY_SECONDS = 0.002  # of a wait for the GPU, after which it sleeps between two looks
 _POLL_SECONDS = 0.0001
 
@@ -152,6 +153,10 @@ def run_engine(
     PassCounts.of_script += 1
     if running.is_agreed or not exits:
         return run(**kwargs)
+    if any(OF_SHARD in x.node.metadata for x in (*roots, *inputs) if not isinstance(x, Tensor)):
+        raise UnsupportedError(
+            "the GradientEdge of a sharded tensor leads only to the script's shard; pass the tensor"
+        )
     has_begun, thread.is_next_begun = thread.is_next_begun, False
     targets, thread.next_targets = list(thread.next_targets), ()
     options = retains_graph, creates_graph, bool(inputs), kwargs["accumulate_grad"]

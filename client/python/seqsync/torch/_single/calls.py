@@ -151,21 +151,21 @@ def _surroundings(
         inputs = {f"argument {i}": x for i, x in enumerate(args)} | kwargs
     else:
         inputs = by_name(module.forward, args, kwargs)
-    if not _is_long(run, module, vae_method, inputs) or adapter.Adapter.of_process():
+    if not is_long_call(run, module, vae_method, inputs) or adapter.Adapter.of_process():
         return contextlib.nullcontext()
     model = _models[module] = _models[module] or Model(module)
     run.note_whole()  # The call now says itself why it is not split.
     training.calls += 1
     if cause := _obstacle(run, module, inputs):
         return _whole(model, cause, warns=not compat.in_backward())
-    if vae_method and not _trains(module, inputs):
+    if vae_method and not trains(module, inputs):
         found = decision.decide_for_vae(run, model, module, vae_method, inputs)
     else:
         found = decision.decide(run, model, module, inputs)
     return _on_route(run, model, module, inputs, found)
 
 
-def _is_long(run: ScriptRun, module: nn.Module, vae_method: str, inputs: Inputs) -> bool:
+def is_long_call(run: ScriptRun, module: nn.Module, vae_method: str, inputs: Inputs) -> bool:
     """Returns whether a call is worth a look. A low SEQSYNC_SPLIT_ABOVE asks for short ones too."""
     if run.calls() == "training" and not torch.is_grad_enabled():
         return False
@@ -176,7 +176,7 @@ def _is_long(run: ScriptRun, module: nn.Module, vae_method: str, inputs: Inputs)
     is_long = has_long_input if _most_whole_tokens(run) < PROMPT_TOKENS else is_longer_than_prompt
     if not is_long(own) or any(x.is_meta for x in tensors) or _is_traced():
         return False
-    return not parts.is_part_of_frozen_model(module) or _trains(module, inputs)
+    return not parts.is_part_of_frozen_model(module) or trains(module, inputs)
 
 
 def _is_traced() -> bool:
@@ -186,7 +186,7 @@ def _is_traced() -> bool:
     return bool(torch.jit.is_tracing() or torch.compiler.is_compiling())  # type: ignore[attr-defined,no-untyped-call]
 
 
-def _trains(module: nn.Module, inputs: Inputs) -> bool:
+def trains(module: nn.Module, inputs: Inputs) -> bool:
     if not torch.is_grad_enabled():
         return False
     return is_trainable(module) or any(x.requires_grad for x in tensors_of(inputs).values())
@@ -205,6 +205,8 @@ def _obstacle(run: ScriptRun, module: nn.Module, inputs: Inputs) -> str | None:
         return "it is checkpointed as a whole; checkpoint its layers"
     if unknown := patches.unknown_surroundings() or patches.replaced_kernel():
         return f"helpers lack {unknown}"
+    if compat.has_old_backward_hooks(tree.modules(module)):
+        return "it has a hook from register_backward_hook; use register_full_backward_hook"
     devices = {x.device for x in (*tensors_of(inputs).values(), *tree.parameters(module))}
     is_offloaded = not {"_hf_hook", "_diffusers_hook"}.isdisjoint(vars(module))
     if process.device not in devices and not (run.has_gpus and is_offloaded):

@@ -157,7 +157,7 @@ def copy_of(x: Tensor) -> OperandCopy:
     """Block swapping moves different weights through one storage, so each has its own copy."""
     base = compat.base_of(x)
     owner = id(base) if isinstance(base, nn.Parameter) else 0
-    key = owner, x.storage_offset(), x.shape, x.stride(), x.dtype
+    key = owner, x.storage_offset(), x.shape, x.stride(), x.dtype, x.is_conj(), x.is_neg()
     views = _views.setdefault(x.untyped_storage(), {})
     if (copy := views.get(key)) is not None:
         is_unwatched = copy.hash is not None and running.call is None

@@ -8,13 +8,15 @@ All ranks add a hook. That of a helper obeys orders while the script's runs, and
 from __future__ import annotations
 
 import functools
+import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
 
 from seqsync._patching import patched
+from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._sharded.offloading import backward_hooks
@@ -25,6 +27,8 @@ from seqsync.torch._sharded.tensor import Sharded
 from seqsync.torch._single import alone, backward, helper, messages
 from seqsync.torch._single.orders import order, publish
 from seqsync.torch._single.process import Box, has_number, lock, process, register
+
+_PRUNE_EVERY = 4096
 
 
 def _in_script(hook: Callable[..., Any], values: Any) -> Any:
@@ -87,6 +91,50 @@ def after_meeting(as_local_hook: Callable[..., Any], x: Sharded, hook: Any) -> A
     return backward.after_meeting(("a hook", process.orders), as_local_hook(x, hook))
 
 
+# Hooks on nodes
+
+_tables_of_hooks: list[weakref.ref[dict[int, Any]]] = []  # of the nodes that the script has seen
+
+
+class _ShardsGradients:
+    """Takes the place of the gradients for a hook on a node. Most such hooks only note the time."""
+
+    def refuse(self, *_: object) -> NoReturn:
+        raise UnsupportedError(
+            "a hook on the grad_fn of a sharded tensor would see only the script's shard; call "
+            "register_hook on the tensor itself"
+        )
+
+    __getitem__ = __iter__ = __repr__ = refuse
+
+
+def guard_node(node: Any) -> Any:
+    """Returns the `grad_fn` of the script's shard, for the script's code."""
+    if node is not None and backward.OF_SHARD not in node.metadata:
+        node.metadata[backward.OF_SHARD] = True
+        for register_hook in node.register_prehook, node.register_hook:
+            handle = register_hook(_without_gradients)
+            handle.remove()  # The node keeps the table, which later hooks share.
+            _tables_of_hooks.append(handle.hooks_dict_ref)
+        if len(_tables_of_hooks) % _PRUNE_EVERY == 0:
+            guard_node_hooks()
+    return node
+
+
+def guard_node_hooks() -> None:
+    """Precedes a backward pass. The hooks of PyTorch and of seqsync know of shards."""
+    _tables_of_hooks[:] = [table for table in _tables_of_hooks if table() is not None]
+    for hooks in (table() or {} for table in _tables_of_hooks):
+        for key, hook in hooks.items():
+            home = str(getattr(getattr(hook, "func", hook), "__module__", None))
+            if not home.startswith(("seqsync.", "torch.")):
+                hooks[key] = functools.partial(_without_gradients, hook)
+
+
+def _without_gradients(hook: Callable[..., Any], *gradients: object) -> Any:
+    return hook(*(_ShardsGradients() for _ in gradients))
+
+
 # The full backward hooks of modules
 
 
@@ -139,13 +187,18 @@ def run_pass(op: Op) -> Any:
     with torch.enable_grad():
         args, kwargs = each_tensor((op.args[:1], op.kwargs | {"inputs": None}), _whole)
     del kwargs["inputs"]
+    fills = kwargs.pop("materialize_grads", False)
+    if fills:  # A helper would not learn which gradients the script has filled in.
+        kwargs["allow_unused"] = True
     boxes = {id(x): order(_target, x, not returns) for x in inputs if has_number(x)}
     targets = [boxes[id(x)].value if id(x) in boxes else x for x in inputs]
     with patched(backward.thread, "next_targets", list(boxes.values())):
         if not returns:
             return op.func(*args, *op.args[1:], **kwargs, inputs=targets or None)
         grads = op.func(*args, targets, **kwargs)
-    return tuple(_read(x, boxes.get(id(x)), grad) for x, grad in zip(inputs, grads, strict=True))
+    pairs = zip(inputs, grads, strict=True)
+    read = [(x, _read(x, boxes.get(id(x)), grad)) for x, grad in pairs]
+    return tuple(torch.zeros_like(x) if grad is None and fills else grad for x, grad in read)
 
 
 def _whole(x: Tensor) -> Tensor:

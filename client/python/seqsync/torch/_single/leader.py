@@ -59,6 +59,7 @@ def install() -> None:
     _extensions.run_on_plain_tensors = _on_native
     _patches.backward_engine.wrap(backward.run_engine)
     backward.before_pass.append(copies.drop_changed)
+    backward.before_pass.append(hooks.guard_node_hooks)
     backward.after_pass.append(copies.check_uses)
 
 

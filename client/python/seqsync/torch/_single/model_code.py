@@ -10,6 +10,7 @@ from seqsync.errors import warn
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import Scope, SplitCall, running
 from seqsync.torch._sharded.interop.entry import entered
+from seqsync.torch._single import flex
 from seqsync.torch._single.operators import SplittingMode
 
 
@@ -19,8 +20,9 @@ def inside(call: SplitCall | None, scope: Scope | None = None) -> Iterator[None]
     with contextlib.ExitStack() as stack:
         if call and SplittingMode not in map(type, compat.function_modes()):
             stack.enter_context(SplittingMode())
-        if call and compat.uses_compile():
+        if call:
             stack.enter_context(compat.without_compiler())
+            stack.enter_context(flex.taking_over())
         stack.enter_context(patched(running, "is_agreed", False))
         stack.enter_context(entered(call, scope))
         yield

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.weak import TensorWeakRef
 
 from seqsync.torch._internals import compat
@@ -37,9 +37,11 @@ Transfer = Callable[[], Tensor]  # sends an operand, and returns what the script
 class _Operand(NamedTuple):
     """Describes a plain operand of the running order. It does not keep its memory."""
 
-    values: Callable[[], Any]  # the script's tensor or a helper's storage, if something holds that
+    tensor: Callable[[], Any]  # if something holds it
+    storage: Callable[[], Any]  # likewise, in a helper
     form: Form
     copy: OperandCopy | None
+    weight: Callable[[], Any]  # the script's parameter, of which it is an alias
 
 
 class Sent:
@@ -65,12 +67,12 @@ def describe(x: Tensor) -> tuple[Any, Transfer]:
     action = copy.action(x, values) if copy else Delivery.SEND
     number = number_of(copy) if copy else None
     form = Form.of(values)
-    transfer = functools.partial(_send, x if has_gradient else None, values, form, copy, action)
+    transfer = functools.partial(_send, x, has_gradient, values, copy, action)
     return (_receive, (*form, has_gradient, number, int(action))), transfer
 
 
 def _send(
-    source: Tensor | None, values: Tensor, form: Form, copy: OperandCopy | None, action: Delivery
+    x: Tensor, has_gradient: bool, values: Tensor, copy: OperandCopy | None, action: Delivery
 ) -> Tensor:
     if copy and action == Delivery.USE:
         copy.check(values)
@@ -78,8 +80,10 @@ def _send(
         broadcast(values)
     if copy and action == Delivery.KEEP:
         copy.keep(values)
-    _note(_Operand(TensorWeakRef(values), form, copy))
-    return _enter(source, values, number_of(copy) if copy else None)
+    if _may_be_saved():
+        weight = TensorWeakRef(x) if isinstance(x, nn.Parameter) else _nothing
+        _note(_Operand(TensorWeakRef(values), _nothing, Form.of(values), copy, weight))
+    return _enter(x if has_gradient else None, values, number_of(copy) if copy else None)
 
 
 def _receive(*description: Any) -> Tensor:
@@ -88,7 +92,8 @@ def _receive(*description: Any) -> Tensor:
     values = form.new() if number is None else copies.memory_for(number, form, action)
     if action != Delivery.USE:
         broadcast(values)
-    _note(_Operand(compat.weak_storage(values), form, None))
+    if _may_be_saved():
+        _note(_Operand(TensorWeakRef(values), compat.weak_storage(values), form, None, _nothing))
     return _enter(backward.new_anchor() if has_gradient else None, values, number)
 
 
@@ -116,13 +121,20 @@ def leave(x: Tensor) -> Tensor:
 # See Note [Saved operands].
 
 
+def _may_be_saved() -> bool:
+    return torch.is_grad_enabled() and not compat.told.in_checkpoint
+
+
+def _nothing() -> None:
+    """Is a weak reference that leads nowhere."""
+
+
 def _note(operand: _Operand) -> None:
-    if torch.is_grad_enabled() and not compat.told.in_checkpoint:
-        if not _thread.operands or _thread.order != process.orders:
-            _thread.operands = []
-            _thread.order = process.orders
-            _thread.first_node = compat.next_node_number()
-        _thread.operands.append(operand)
+    if not _thread.operands or _thread.order != process.orders:
+        _thread.operands = []
+        _thread.order = process.orders
+        _thread.first_node = compat.next_node_number()
+    _thread.operands.append(operand)
 
 
 def send_again_before(result: object) -> None:
@@ -147,20 +159,51 @@ def _send_again(order: int, operands: list[_Operand], latest_pass: list[int], _:
     if latest_pass[0] == backward.PassCounts.begun:
         return
     latest_pass[0] = backward.PassCounts.begun
-    saved = [x.values() for x in operands]
-    due = []
-    for position, (values, (_, _, copy)) in enumerate(zip(saved, operands, strict=True)):
+    saved = [x.tensor() for x in operands]
+    written = []
+    replaced = []
+    for position, (values, operand) in enumerate(zip(saved, operands, strict=True)):
         if process.helpers and values is not None:
-            if copy and copy.hash is not None:
-                copy.check(values)
+            if operand.copy and operand.copy.hash is not None:
+                operand.copy.check(values)
             else:
-                due.append(position)
+                written.append(position)
+            if _has_other_data(operand.weight(), values):
+                replaced.append(position)
     with lock, torch.no_grad():
-        for position in backward.meet(("the operands", order), due):
-            values, form = saved[position], operands[position].form
-            if not process.helpers:
-                values = form.new() if values is None else form.view(values)
-            broadcast(values.data)
+        written, replaced = backward.meet(("the operands", order), (written, replaced))
+        for position in written:
+            _write_again(operands[position], saved[position])
+        for position in replaced:
+            _replace_data(operands[position], saved[position])
+
+
+def _has_other_data(weight: Tensor | None, values: Tensor) -> bool:
+    """Returns True after `weight.data = new`. The plain run may have saved `weight` itself."""
+    if type(weight) is not nn.Parameter or weight.data_ptr() == values.data_ptr():
+        return False
+    return (weight.shape, weight.dtype, weight.device) == (
+        values.shape,
+        values.dtype,
+        values.device,
+    )
+
+
+def _write_again(operand: _Operand, values: Any) -> None:
+    if not process.helpers:
+        storage = operand.storage()
+        values = operand.form.new() if storage is None else operand.form.view(storage)
+    broadcast(values.data)
+
+
+def _replace_data(operand: _Operand, values: Tensor | None) -> None:
+    """As in the plain run, a saved view keeps the old memory."""
+    new = operand.form.new()
+    if process.helpers:
+        new.copy_(operand.weight())
+    broadcast(new)
+    if values is not None:
+        values.data = new
 
 
 class _Entry(torch.autograd.Function):

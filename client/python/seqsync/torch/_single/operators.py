@@ -138,7 +138,9 @@ def _answer(entry: dispatch.KnownOperator, func: Any, args: Any, kwargs: Kwargs)
     if query in _OF_SHAPES:
         return query(op)
     if query in _OF_HISTORY and not entry.name.startswith("new"):
-        return query(op) if type(x) is Sharded and not x.is_stale else NotImplemented
+        if type(x) is not Sharded or x.is_stale:
+            return NotImplemented
+        return hooks.guard_node(query(op)) if query is gradients.gradient_node else query(op)
     if query is gradients.register_hook:
         return hooks.add_hook(args[0], op.get(1, "hook"))
     if query is gradients.backward or func is torch.autograd.grad:
@@ -153,11 +155,12 @@ def _order(
     path = compat.path_of(func) if not entry.may_be_patch else None
     cause = kernels.NO_RULE if path is None else _why_alone(entry, func, args, kwargs)
     if cause is None:
-        kind = entry.rule.kind if entry.rule else ""
         states = settings.random_states() if _draws(name, args, kwargs) else None
         prepared = _prepared(name, args, kwargs)
         try:
-            return order(_operator, path, *prepared, begins, states, reads_kernels=kind != "view")
+            return order(
+                _operator, path, *prepared, begins, states, reads_kernels=not _is_view(entry)
+            )
         except UnsendableError as error:
             cause = str(error)
     return alone.run(name, func, args, kwargs, cause, is_opaque=path is None)
@@ -169,7 +172,7 @@ def _why_alone(entry: dispatch.KnownOperator, func: Any, args: Any, kwargs: Kwar
         return ""
     if (entry.writes or kwargs) and not all(map(has_number, _targets(entry, args, kwargs))):
         return ""  # A plain tensor is whole anyway.
-    if entry.rule and entry.rule.kind == "view" and entry.name != "einsum":
+    if _is_view(entry):
         return None  # It computes nothing, and a write to its result must reach the shards.
     if unknown := patches.unknown_surroundings():
         return f"helpers lack {unknown}"
@@ -180,6 +183,10 @@ def _why_alone(entry: dispatch.KnownOperator, func: Any, args: Any, kwargs: Kwar
     if entry.name in ("to", "cuda") and _names_other_gpu(args[1:], kwargs):
         return "its result is on another GPU"
     return None
+
+
+def _is_view(entry: dispatch.KnownOperator) -> bool:
+    return entry.rule is not None and entry.rule.kind == "view" and entry.name != "einsum"
 
 
 def _names_other_gpu(args: Sequence[Any], kwargs: Kwargs) -> bool:

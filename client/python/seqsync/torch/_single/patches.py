@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Mapping
-from types import CodeType, FunctionType
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodDescriptorType
 from typing import Any
 
 import torch
@@ -67,10 +67,12 @@ def _home(function: Any) -> str:
 
 
 def _keeps_values(hook: Any) -> bool:
+    if isinstance(hook, BuiltinFunctionType | MethodDescriptorType):
+        return hook.__name__ in ("append", *_COPYING)
     if _packages.package_of(_home(hook)) in _EXACT_SAVERS:
         return True
     hook = getattr(hook, "__wrapped__", hook)
-    return type(hook) is FunctionType and _only_copies(hook.__code__)
+    return type(hook) is FunctionType and not hook.__defaults__ and _only_copies(hook.__code__)
 
 
 @functools.lru_cache(256)

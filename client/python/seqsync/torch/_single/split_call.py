@@ -28,7 +28,7 @@ from seqsync.torch._sharded.interop import grids, xformers
 from seqsync.torch._sharded.kernels import python_functions
 from seqsync.torch._sharded.reporting.activations import measuring
 from seqsync.torch._sharded.semantics import views
-from seqsync.torch._sharded.tensor import Sharded, is_split, local_template
+from seqsync.torch._sharded.tensor import Sharded, local_template
 from seqsync.torch._sharded.unseen_writes import UnseenWrites, is_saved_result
 from seqsync.torch._single import alone, backward, copies, decision, model_code, operands
 from seqsync.torch._single.decision import Choice, Model
@@ -189,16 +189,16 @@ def _for_script(result: Any, inputs: list[Tensor], has_gradients: bool) -> Any:
         if id(x) not in converted:
             is_first = not (converted or has_gradients)
             is_read = type(x) is Sharded and not x.head and (is_first or x.nbytes <= small_bytes)
-            is_read &= not (_may_get_hooks(x) and converted)
+            is_read = is_read and not _may_get_hooks(x)
             converted[id(x)] = _gather_output(x, f"{OUTPUT} {path}".strip()) if is_read else x
         return converted[id(x)]
 
     return map_tensors(result, convert, updates_objects=True)
 
 
-def _may_get_hooks(x: Tensor) -> bool:
+def _may_get_hooks(x: Any) -> bool:
     """Returns True for a hidden state, whose gradient also comes from later layers."""
-    return is_split(x) and x.is_used and local_template(x).requires_grad
+    return bool(x.is_used and local_template(x).requires_grad)
 
 
 def _gather_output(x: Any, name: str) -> Tensor:
