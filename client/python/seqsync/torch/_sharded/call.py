@@ -137,7 +137,7 @@ class SplitCall(Call):
     is_part = False  # of a forward pass that the script's code continues on sharded outputs
     is_differentiable: Callable[[], bool] | None = None  # at present; None stands for always
     backward_log: Any = None  # an `OperandLog`, unless the call is in a turn, which has its own
-    wraps_inputs = True  # of layers, so that their rules can begin the split
+    is_ordered = False  # by the script of `single`, whose own function mode begins the split
     has_gradients = True  # or else `single` may keep weights that need one
     most_whole_tokens = 0  # with which `single` begins no split
     has_read_shards = False  # with `local_part`, so that the ranks' values are meant to differ

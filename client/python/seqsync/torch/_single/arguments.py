@@ -26,7 +26,7 @@ from seqsync.torch._sharded.attention.masks import Keys, MaskInfo
 from seqsync.torch._sharded.call import SplitCall
 from seqsync.torch._sharded.interop import unpatched
 from seqsync.torch._sharded.tensor import Sharded, current, defer, is_tracked
-from seqsync.torch._single import libraries, messages, operands
+from seqsync.torch._single import copies, libraries, messages, operands
 from seqsync.torch._single.operands import Transfer
 from seqsync.torch._single.process import (
     UnsendableError,
@@ -146,7 +146,7 @@ def _of_torch(name: str) -> Any:
 
 def _with_scripts_values(x: Sharded) -> Sharded:
     """A tensor has become whole for good, and so the script may have written to an alias of it."""
-    process.group.transport.broadcast(x.local.data)
+    process.group.transport.broadcast(copies.without_repeats(x.local.data))
     return x
 
 

@@ -53,10 +53,6 @@ _models = WeakIdKeyDictionary()  # each with its `Model`, once it has had a long
 _runs: list[ScriptRun] = []  # that of this process
 
 
-def models() -> list[Model]:
-    return [model for model in list(_models.values()) if model]
-
-
 def look_at(built: list[nn.Module], run: ScriptRun) -> None:
     """Prepares for the calls of the models among the modules that the script has `built` lately."""
     if not _runs:

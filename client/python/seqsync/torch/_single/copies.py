@@ -63,11 +63,16 @@ def _span(x: Tensor) -> int:
     return 1 + sum((n - 1) * step for n, step in zip(x.shape, x.stride(), strict=True))
 
 
+def without_repeats(x: Tensor) -> Tensor:
+    """Returns a view of `x` with one index of each expanded axis."""
+    return x[tuple(slice(None if step else 1) for step in x.stride())]
+
+
 def without_gaps(x: Tensor) -> Tensor:
     """Returns `x`, or a copy if its memory has other elements too. Expanded axes stay so."""
     if x.is_contiguous():
         return x
-    distinct = x[tuple(slice(None if step else 1) for step in x.stride())]
+    distinct = without_repeats(x)
     return x if _span(x) <= distinct.numel() else distinct.clone().expand(x.shape)
 
 

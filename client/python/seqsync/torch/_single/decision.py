@@ -63,6 +63,7 @@ class Model:
         self.limits = {False: Limits(module), True: Limits(module)}  # by the use of gradients
         self.clips = {name: clips.MeasuredClips() for name in clips.PARTS}
         self.record = StepRecord(on_end=weakref.WeakMethod(self.explain))
+        self.record.warns_of_kernels = False  # alone.py does, and has another remedy.
         self.latest: RecordedCall | None = None
         self.sent_bytes = 0  # of the operands of the latest call that no helper has kept
         self._is_explained = False

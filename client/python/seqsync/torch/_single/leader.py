@@ -78,6 +78,8 @@ class ScriptLeader:
         name = cls.__name__
         if not is_bypassed():
             if known.is_checkpoint(cls) and cls not in custom.given:
+                if not (running.call or any(map(has_number, args))):
+                    return apply(*args, **kwargs)  # Its function uses them like a closure's.
                 run = functools.partial(checkpoints.run_reentrant, _offloads(cls))
                 return known.run(cls, args, kwargs, run)
             if cls is compat.backward_hook_function():

@@ -79,7 +79,7 @@ def reduce(x: Any) -> tuple[Any, ...]:
     reference = _reference_to(x)
     known = _comparisons.get(reference)
     if known is None or not known.is_current:
-        variables = list(_reach(reference.resolve()))
+        variables = list(_reach(reference.resolve(), reference.module))
         described = _describe(variables), _scalars(variables)
         refusals = messages.ask(START_SECONDS, _compare, reference, *described)
         known = _comparisons[reference] = _Comparison(process.helpers, variables, max(refusals))
@@ -149,14 +149,14 @@ def _import_package(package: str, file: str) -> None:
         sys.path.append(root)
 
 
-def _reach(x: Any) -> Iterator[_Variable]:
+def _reach(x: Any, module: str) -> Iterator[_Variable]:
     """Yields the functions and scalars that `x` and the functions of its package can name."""
     pending = [x]
     if isinstance(x, type):
         methods = [_Variable(vars(x), name, vars(x)[name]) for name in _METHODS if name in vars(x)]
         yield from methods
         pending = [method.value for method in methods]
-    package = _packages.package_of(str(getattr(x, "__module__", "")))
+    package = _packages.package_of(module)
     seen: set[FunctionType] = set()
     for each in pending:
         function = _function_of(each)
@@ -213,7 +213,7 @@ def _scalars(variables: list[_Variable]) -> list[tuple[str, str, Any]]:
 def _compare(reference: Reference, functions: Any, scalars: list[tuple[str, str, Any]]) -> str:
     """Runs in a helper. Returns why it cannot run the script's kernel, or an empty text."""
     try:
-        own = _describe(list(_reach(_resolved(reference))))
+        own = _describe(list(_reach(_resolved(reference), reference.module)))
     except Exception as error:  # A library may raise anything as it is imported.
         return f"helpers cannot import {reference.module} ({type(error).__name__}: {error})"
     if other := sorted({name for (_, name), _ in own.items() ^ functions.items()}):

@@ -19,7 +19,7 @@ from typing import Any, NoReturn, TypeVar
 
 import torch
 
-from seqsync.errors import Error
+from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.kernel_settings import KernelSettings
 from seqsync.torch._sharded.call import SplitCall, running
 from seqsync.torch._single import settings
@@ -126,9 +126,10 @@ def on_all_ranks(call: SplitCall | None, function: Callable[..., T], *arguments:
 def give_up(error: BaseException) -> NoReturn:
     """Ends the helpers, which may be in another collective, and raises the cause of `error`."""
     helpers = process.script
-    if isinstance(error, Error):
+    is_refusal = isinstance(error, UnsupportedError)  # of which the helpers may have died
+    if isinstance(error, Error) and not is_refusal:
         helpers.look(_END_SECONDS)
-    cause = helpers.loss
+    cause = None if is_refusal else helpers.loss
     if not cause and isinstance(error, Error) and error.code in ("TIMEOUT", "WORKER_LOST"):
         cause = with_names(str(error))
     helpers.give_up(cause or f"a split call was ended by {type(error).__name__}")

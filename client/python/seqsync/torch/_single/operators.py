@@ -206,7 +206,9 @@ def _draws(name: str, args: Sequence[Any], kwargs: Kwargs) -> bool:
 @functools.cache
 def _may_draw(name: str) -> bool:
     packet = getattr(torch.ops.aten, name, None)
-    overloads = [getattr(packet, x) for x in packet.overloads()] if callable(packet) else []
+    overloads = (
+        [getattr(packet, x) for x in packet.overloads()] if compat.is_operator(packet) else []
+    )
     is_tagged = any(torch.Tag.nondeterministic_seeded in x.tags for x in overloads)
     return is_tagged or any(word in name for word in ("drop", "attention", "gumbel", "fractional"))
 

@@ -116,8 +116,9 @@ def _have_all_failed(error: BaseException) -> bool:
         messages.send(MessageKind.FAILED, b"")
         if {*helpers.answers(FAILURE_SECONDS)} == {type(error).__name__}:
             return True
-    helpers.give_up(f"a split call was ended by {type(error).__name__}")
-    helpers.loss = f"a split call was ended by {type(error).__name__}"
+    cause = f"a split call was ended by {type(error).__name__}"
+    helpers.give_up(cause)
+    helpers.loss = cause  # A helper's own end is only a consequence.
     raise error
 
 
@@ -148,6 +149,8 @@ def _publish(given: Sequence[Tensor], y: Tensor) -> Tensor:
 def _ends_split(given: Sequence[Tensor], y: Sharded) -> bool:
     """After a call, a small result is gathered. Sharded values would otherwise spread."""
     if running.call or not given or compat.told.in_checkpoint or compat.in_backward():
+        return False
+    if any(type(x) is Sharded and x.retained is y for x in given):  # The script may write to it.
         return False
     return not (y.steps or y.head or y.compute) and y.numel() * y.dtype.itemsize <= WHOLE_BYTES
 

@@ -47,7 +47,7 @@ _OPTIONS = CallOptions(
 class OrderedCall(RecordedCall):
     """All ranks run each operator on its tensors, also in hooks and after its end."""
 
-    wraps_inputs = False  # `SplittingMode` begins the split.
+    is_ordered = True
 
     def __init__(self, work_per_token: int, vocabulary: int, has_gradients: bool) -> None:
         super().__init__(process.context, _OPTIONS, StepRecord())

@@ -66,6 +66,7 @@ class StepRecord:
 
     def __init__(self, on_end: weakref.WeakMethod[Callable[[], None]] | None = None) -> None:
         self.has_warned = False
+        self.warns_of_kernels = True
         self.has_split_training = False  # in any step
         self.checked: Footprint | None = None  # of a turn that has needed far more than was counted
         self.awaits_check = False  # of the running backward pass, which then calls `conclude`
@@ -178,7 +179,7 @@ class StepRecord:
     def _lost_time(self) -> str | None:
         """Returns a warning if all ranks have run a kernel on large gathered operands."""
         kernel = next(iter(self._kernels()), None)
-        if kernel is None or kernel.bytes < NOTABLE_BYTES:
+        if kernel is None or kernel.bytes < NOTABLE_BYTES or not self.warns_of_kernels:
             return None
         return (
             f"saves no time in {kernel.operator} at {kernel.source}, which every rank runs on "

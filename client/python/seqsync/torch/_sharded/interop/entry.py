@@ -49,7 +49,7 @@ def entered(call: SplitCall | None, scope: Scope | None = None) -> Iterator[None
 
 def _set_running(call: SplitCall | None, scope: Scope | None) -> None:
     changed = call or running.call
-    if (call is None) != (running.call is None) and changed and changed.wraps_inputs:
+    if (call is None) != (running.call is None) and changed and not changed.is_ordered:
         with _lock:
             if call is None:
                 _threads.discard(threading.get_ident())
