@@ -32,6 +32,11 @@ CPUS, THREE_CPUS = Machine(2, False), Machine(3, False)
 GPUS, FOUR_GPUS = Machine(2, True), Machine(4, True)
 
 
+def shortened(machine):
+    """Returns variables with which short, cheap clips are split. Three CPUs get long ones."""
+    return {} if machine == THREE_CPUS else {"SEQSYNC_SPLIT_ABOVE": 0}
+
+
 def on(*machines):
     return pytest.mark.parametrize("machine", machines, ids=str)
 

@@ -1,12 +1,21 @@
 """Scripts for one GPU get the plain run's numbers, output and files under SEQSYNC_SPLIT=single."""
 
+import re
+
 import pytest
 from _sharded.kernels.libraries import INSTALLED
 from support.processes import finish
 
-from .running import CPUS, FOUR_GPUS, GPUS, THREE_CPUS, check, on, variables_for
+from .running import CPUS, FOUR_GPUS, GPUS, THREE_CPUS, check, on, shortened, variables_for
 
 pytestmark = pytest.mark.slow
+
+ALONE = "Swish .* in the script alone, since it has no rule"
+CHECKPOINTS = """no_checkpoint non_reentrant reentrant selective nested nested_reentrant mixed
+    offloaded offloaded_inputs""".split()
+PATCH = "in the script alone, since it calls a function of PyTorch that the script has replaced"
+MODE = "since helpers lack the dispatch mode DoublingOperator"
+HOOKS = "since helpers lack hooks on saved tensors"
 
 # The split calls of each case, and its warnings
 LOOPS = {
@@ -33,19 +42,84 @@ LOOPS = {
     "effects": 4,
     "all_children": 5,
 }
-# The drawn scripts make such changes too.
-OUTSIDE_CI = """patched_library notebook rearranged_weights replaced_weight swapped_adapters
-    reordered_after_call global_hook temporary_hook""".split()
+SURROUNDINGS = {
+    "padded_encoder": 1,
+    "patched_function": 1,
+    "patch_inside_function": (1, f"multi_head_attention_forward .* {PATCH}"),
+    "patch_below_function": (1, f"layer_norm .* {PATCH}"),
+    "patch_with_state": 4,
+    "replaced_kernel": (0, "runs unsplit, since helpers lack a replaced kernel of gelu"),
+    "function_mode": 1,
+    "function_mode_in_layer": 1,
+    "dispatch_mode": (0, f"runs unsplit, {MODE}"),
+    "dispatch_mode_in_layer": (1, f"gelu .* in the script alone, {MODE}"),
+    "lossy_saving": (0, f"runs unsplit, {HOOKS}"),
+    "lossy_methods": 0,
+    "lossy_saving_in_layer": (1, f"gelu .* in the script alone, {HOOKS}"),
+    "autocast": 1,
+    "autocast_around_loop": 2,
+    "default_dtype": 2,
+    "precision_of_einsum": 1,
+    "strict_determinism": 2,
+    "dispatch_mode_in_backward": 1,
+}
+PASSES = {
+    **dict.fromkeys(CHECKPOINTS, 1),
+    "unknown": (1, "OwnCheckpoint .* is no known checkpoint"),
+    "function_non_reentrant": (1, ALONE),
+    "inference": 2,
+    "several_passes_non_reentrant": 3,
+    "grad_of_hidden_state": 1,
+    "gradient_penalty": 1,
+    "hessian_times_vector": 1,
+    "tensor_hooks": 1,
+    "module_hooks": 1,
+    "output_that_the_model_uses": 1,
+    "unused_input": 1,
+    "conjugate_table": 1,
+    "comparisons": 1,
+    "hook_on_node": 1,
+    "old_module_hook": (0, "runs unsplit, since it has a hook from register_backward_hook"),
+    "large_dropout": 1,
+    "shared_memory": 2,
+    "write_to_weights_no_checkpoint": 1,
+    "write_to_weights_non_reentrant": 1,
+    "new_data_of_a_weight": 1,
+    "write_in_hook": 1,
+    "write_to_input": 1,  # It ends the helpers, and so is the last.
+}
+# The errors of the cases that only the plain run completes
+REFUSED = {
+    "dispatch_mode_in_backward": "the dispatch mode DoublingOperator surrounds the backward pass",
+    "hook_on_node": "a hook on the grad_fn of a sharded tensor",
+    "write_to_input": "since the call at .* has changed through .data",
+}
 
 
 @pytest.mark.oldest
 @pytest.mark.cases(in_ci=["2-cpus"])
 @on(CPUS, THREE_CPUS, GPUS, FOUR_GPUS)
-def test_loops_that_change_their_model(place, machine):
-    expected = {name: x for name, x in LOOPS.items() if machine != CPUS or name not in OUTSIDE_CI}
+def test_loops_patches_and_backward_passes(place, machine):
+    expected = LOOPS | SURROUNDINGS | PASSES
     if machine.has_gpus:  # The mock cannot run the kernels of sparse tensors.
         del expected["sparse_gradients"]
-    check(place, machine, "loops.py", expected)
+    cases = check(place, machine, "loops.py", expected, **shortened(machine))
+    for name, pattern in REFUSED.items():
+        (error,) = cases[name].notes("error")
+        assert re.match(f"UnsupportedError: {pattern}", error), error
+    # Equal masks in two layers, or in two shards, would keep 3/4 of their product.
+    (shares,) = cases["large_dropout"].notes("kept shares")
+    assert shares == pytest.approx([3 / 4, 9 / 16, 9 / 16], abs=0.005)
+
+
+@pytest.mark.prerelease
+@on(CPUS, GPUS)
+def test_each_checkpoint_with_functions_and_writes(place, machine):
+    expected = {f"{x}_{y}": 1 for x in ("function", "write_to_weights") for y in CHECKPOINTS}
+    expected["function_no_checkpoint"] = 1, ALONE  # which comes only once
+    # PyTorch refuses `autograd.grad` or a second pass for the other kinds.
+    expected |= {f"several_passes_{x}": 3 for x in ("no_checkpoint", "nested", "offloaded_inputs")}
+    check(place, machine, "loops.py", expected, **shortened(machine))
 
 
 @pytest.mark.thorough
@@ -58,7 +132,7 @@ def test_what_runs_whole_or_uncompiled_says_so_once(place, machine):
         "compiled_model": (0, "compile each of its layers"),
         "data_parallel": (0, "SEQSYNC_SPLIT=auto"),
     }
-    check(place, machine, "loops.py", expected)
+    check(place, machine, "loops.py", expected, **shortened(machine))
 
 
 @pytest.mark.thorough

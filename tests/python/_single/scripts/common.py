@@ -6,6 +6,7 @@ import json
 import os
 import random
 import sys
+import time
 import traceback
 from pathlib import Path
 
@@ -19,6 +20,7 @@ ctypes.CDLL(None).system(b"echo imported >> imports.txt")
 
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 STEPS = 4
+TOKENS = 130 if os.environ.get("SEQSYNC_SPLIT_ABOVE") == "0" else 1030
 torch.backends.cudnn.allow_tf32 = False
 
 
@@ -53,7 +55,7 @@ class Denoiser(nn.Module):
 
 
 def clip(step=0):
-    return torch.randn(1, 1030 + 7 * step, 8).to(DEVICE)
+    return torch.randn(1, TOKENS + 7 * step, 8).to(DEVICE)
 
 
 def train(model, before_step=lambda _: None, call=None, weights=None):
@@ -81,6 +83,16 @@ def gradients(model):
 def note(name, value):
     """Tells the test a value in which the plain run may differ."""
     print(f"== {name}: {json.dumps(value)}", file=sys.stderr, flush=True)
+
+
+@contextlib.contextmanager
+def noting_error():
+    start = time.monotonic()
+    try:
+        yield
+    except (Exception, KeyboardInterrupt) as error:
+        note("error", f"{type(error).__name__}: {error}")
+        note("seconds", time.monotonic() - start)
 
 
 def helpers():

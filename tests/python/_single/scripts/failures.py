@@ -1,16 +1,14 @@
 """Loops in which a helper dies or hangs, or a signal comes. The plain run has no helper to lose."""
 
-import contextlib
 import os
 import select
 import signal
 import sys
 import threading
-import time
 
 import common
 import torch
-from common import Denoiser, clip, gradients, note, train
+from common import Denoiser, clip, gradients, noting_error, train
 
 
 def kill_a_helper():
@@ -23,16 +21,6 @@ def kill_a_helper():
 def stop_a_helper():
     for pid in common.helpers()[:1]:
         os.kill(pid, signal.SIGSTOP)
-
-
-@contextlib.contextmanager
-def noting_error():
-    start = time.monotonic()
-    try:
-        yield
-    except (Exception, KeyboardInterrupt) as error:
-        note("error", f"{type(error).__name__}: {error}")
-        note("seconds", time.monotonic() - start)
 
 
 def step(model, x, before_backward=lambda: None):

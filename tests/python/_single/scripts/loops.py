@@ -1,4 +1,7 @@
-"""Plain loops, which change their model or its surroundings in some way."""
+"""Plain loops, which change their model or its surroundings in some way.
+
+This script also runs the cases of passes.py and surroundings.py, which saves their processes.
+"""
 
 import code
 import contextlib
@@ -10,6 +13,8 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import common
+import passes
+import surroundings
 import torch
 from common import DEVICE, Block, Denoiser, clip, train
 from torch import nn
@@ -401,4 +406,4 @@ def data_parallel():
 
 if __name__ == "__main__":
     common.warn_of_small_tensors()
-    common.main(globals())
+    common.main(passes.cases() | vars(surroundings) | globals())

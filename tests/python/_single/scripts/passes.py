@@ -10,7 +10,7 @@ from common import DEVICE, gradients, note
 from torch import nn
 from torch.utils import checkpoint as checkpoints
 
-TOKENS = 1031
+TOKENS = common.TOKENS + 1
 
 
 def randn(*shape):
@@ -222,6 +222,81 @@ def module_hooks():
     return gradients(model) | seen
 
 
+def with_layer(function):
+    """Returns a model in which `function` follows the first block's attention."""
+    model = Model()
+    model.blocks[0].out.register_forward_hook(lambda _module, _inputs, y: function(y))
+    return model
+
+
+def trained(model):
+    y, _ = model(*inputs())
+    y.square().mean().backward()
+    return gradients(model) | {"y": y}
+
+
+def output_that_the_model_uses():
+    """Its gradient also comes from the model's later layers."""
+
+    class WithLoss(Model):
+        def forward(self, *inputs):
+            y, _ = super().forward(*inputs)
+            first = y[:, 0]
+            return y, first, y.square().mean() + first.sin().sum()
+
+    model = WithLoss()
+    y, first, loss = model(*inputs())
+    y.retain_grad()
+    y.register_hook(lambda grad: 0.1 * grad)
+    (of_first,) = torch.autograd.grad(loss + first.mean(), first, retain_graph=True)
+    (loss + y.mean()).backward()
+    return gradients(model) | {"y": y.grad, "first": of_first}
+
+
+def unused_input():
+    unused = []
+    y, _ = with_layer(lambda y: unused.append(y.sin()))(*inputs())
+    (grad,) = torch.autograd.grad(y.sum(), unused, materialize_grads=True)
+    return {"grad": grad}
+
+
+def conjugate_table():
+    """A large table and its conjugate have the same memory."""
+    table = torch.polar(torch.ones(2, TOKENS, 8, 8), torch.randn(2, TOKENS, 8, 8)).to(DEVICE)
+
+    def rotate(y):
+        pairs = torch.view_as_complex(y.unflatten(-1, (8, 2)))[..., None]
+        return torch.view_as_real(((pairs * table).square() * table.conj()).mean(-1)).flatten(2)
+
+    return trained(with_layer(functools.partial(non_reentrant, rotate)))
+
+
+def comparisons():
+    """A router of experts compares and prints sharded tensors."""
+
+    def route(y):
+        experts = y.argmax(-1, keepdim=True)
+        print(f"{experts[:, :, 0]}")
+        return y * (experts == 3) + 2 * y * (experts != 3)
+
+    return trained(with_layer(route))
+
+
+def hook_on_node():
+    def add_hook(y):
+        with common.noting_error():
+            y.grad_fn.register_prehook(lambda grads: grads)
+
+    return trained(with_layer(add_hook))
+
+
+def old_module_hook():
+    model = Model()
+    seen = {}
+    model.first.register_backward_hook(lambda _module, _, grads: seen.update(norm=grads[0].norm()))
+    return trained(model) | seen
+
+
 def large_dropout():
     """The ranks draw other masks than the plain run, so it returns only their properties."""
 
@@ -285,6 +360,15 @@ def write_to_weights(checkpoint):
     return gradients(model)
 
 
+def new_data_of_a_weight():
+    """The plain run's backward pass reads the new tensor, since a norm saves the weight itself."""
+    model = Model()
+    y, _ = model(*inputs())
+    model.blocks[1].norm.weight.data = 2 * model.blocks[1].norm.weight.data
+    y.square().mean().backward()
+    return gradients(model)
+
+
 def write_in_hook():
     """As in block swapping, the write comes in the middle of the backward pass."""
     model = Model()
@@ -302,10 +386,8 @@ def write_to_input():
     x, time = inputs()
     y, _ = Model()(x, time)
     x.data.mul_(2)
-    try:
+    with common.noting_error():
         y.square().mean().backward()
-    except Exception as error:
-        note("error", f"{type(error).__name__}: {error}")
     return {}
 
 
@@ -319,8 +401,3 @@ def cases():
         for function in several_passes, write_to_weights:
             found[f"{function.__name__}_{name}"] = functools.partial(function, checkpoint)
     return globals() | found
-
-
-if __name__ == "__main__":
-    common.warn_of_small_tensors()
-    common.main(cases())

@@ -7,7 +7,7 @@ from unittest import mock
 import common
 import torch
 import torch.nn.functional as F
-from common import DEVICE, Block, Denoiser, clip, gradients, note, train
+from common import DEVICE, TOKENS, Block, Denoiser, clip, gradients, train
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -18,7 +18,7 @@ def encoder():
 
 
 def step(model, around_call=None, **options):
-    x, weights = torch.randn(2, 1, 1031, 16).to(DEVICE)
+    x, weights = torch.randn(2, 1, TOKENS, 16).to(DEVICE)
     with around_call or contextlib.nullcontext():
         y = model(x, **options)
     (y * weights).mean().backward()
@@ -37,7 +37,8 @@ def in_last_layer(model, block):
 
 
 def padded_encoder():
-    return step(encoder(), src_key_padding_mask=torch.arange(1031, device=DEVICE)[None] >= 900)
+    is_padding = torch.arange(TOKENS, device=DEVICE)[None] >= TOKENS * 7 // 8
+    return step(encoder(), src_key_padding_mask=is_padding)
 
 
 # Patches
@@ -122,11 +123,8 @@ def dispatch_mode_in_layer():
 
 def dispatch_mode_in_backward():
     loss = Denoiser()(clip()).square().mean()
-    try:
-        with DoublingOperator():
-            loss.backward()
-    except Exception as error:
-        note("error", f"{type(error).__name__}: {error}")
+    with common.noting_error(), DoublingOperator():
+        loss.backward()
     return {}
 
 
@@ -139,6 +137,15 @@ def lossy_hooks():
 
 def lossy_saving():
     return step(encoder(), lossy_hooks())
+
+
+def lossy_methods():
+    hooks = torch.autograd.graph.saved_tensors_hooks(torch.Tensor.bfloat16, torch.Tensor.float)
+    model = Denoiser()
+    with hooks:
+        y = model(clip())
+    y.square().mean().backward()
+    return gradients(model)
 
 
 def lossy_saving_in_layer():
@@ -184,6 +191,22 @@ def default_dtype():
     return outputs
 
 
+class WithEinsum(Block):
+    """On a GPU, only this product uses TF32."""
+
+    def forward(self, x):
+        torch.backends.cuda.matmul.allow_tf32 = True
+        y = torch.einsum("bti,ij->btj", x, self.out.weight)
+        torch.backends.cuda.matmul.allow_tf32 = False
+        return y
+
+
+@torch.no_grad()
+def precision_of_einsum():
+    model = Denoiser(WithEinsum)
+    return {"y": model(clip())}
+
+
 def strict_determinism():
     """It fills new memory, and refuses `put_`. Helpers that differ there would be replaced."""
     seen = {}
@@ -205,8 +228,3 @@ def strict_determinism():
         torch.use_deterministic_algorithms(False)
     assert seen["is refused"]
     return seen | {"later": model(clip())}
-
-
-if __name__ == "__main__":
-    common.warn_of_small_tensors()
-    common.main(globals())

@@ -125,11 +125,8 @@ def edited_by_a_thread():
             pool.submit(model.weight.data.mul_, 2).result()
 
         x = clip()
-        with model.blocks[1].register_forward_pre_hook(edit):
-            try:
-                model(x)
-            except Exception as error:
-                note("error", f"{type(error).__name__}: {error}")
+        with model.blocks[1].register_forward_pre_hook(edit), common.noting_error():
+            model(x)
     return {"later": model(x)}
 
 
