@@ -1,12 +1,18 @@
-"""What a script for one GPU changes while helpers have a copy of its model. See one_gpu.py.
+"""What a script for one GPU changes in its model and in its process. See one_gpu.py.
 
 A *source* keeps a number. Given a layer, it returns a function that reads the number, and one that
 writes it. A *site* is the place at which the model reads it.
 
 An *edit* changes the model's structure or its weights. It is a generator that makes one change each
 time that it is resumed. The script closes it at its end.
+
+A *store* keeps any value, and a *use* is the step of the model that reads and writes it.
+
+A *surrounding* is a block in which a patch, a mode or a setting holds.
 """
 
+import collections
+import contextlib
 import contextvars
 import copy
 import dataclasses
@@ -25,9 +31,15 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.autograd.graph import save_on_cpu, saved_tensors_hooks
+from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.utils import parametrize
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
 
-from support.split.jobs import WIDTH, Block
+from seqsync.torch._sharded.tensor import is_split
+from support.split import jobs
+from support.split.jobs import WIDTH, count
 
 FURTHER_MODULES = []  # that the script trains, although they are not parts of the model
 GAIN = 1.0
@@ -40,6 +52,38 @@ class Options:
 
     def read(self):
         return self.gain
+
+
+class Block(jobs.Block):
+    """`F.layer_norm` and `F.sigmoid` are Python functions, which call others by name."""
+
+    most_whole = 0  # tokens
+
+    def forward(self, x):
+        heads = self.qkv(F.layer_norm(x, [WIDTH])).unflatten(-1, (3, 2, -1))
+        count("whole layers", x.shape[1] > self.most_whole and not is_split(heads))
+        y = F.scaled_dot_product_attention(*heads.permute(2, 0, 3, 1, 4))
+        y = self.out(y.transpose(1, 2).flatten(2)).tanh() * F.sigmoid(x)
+        return x + self.strength * F.dropout(y, 0.1, self.training)
+
+
+class Layer(Block):
+    def __init__(self):
+        super().__init__()
+        self.steps = []
+        self.surroundings = []
+
+    def forward(self, x):
+        with inside(self.surroundings):
+            return functools.reduce(lambda y, step: step(y), self.steps, super().forward(x))
+
+
+@contextlib.contextmanager
+def inside(surroundings):
+    with contextlib.ExitStack() as stack:
+        for surrounding in surroundings:
+            stack.enter_context(surrounding())
+        yield
 
 
 # Sources
@@ -261,15 +305,6 @@ SITES = (
 
 
 # Edits of the structure
-
-
-class Layer(Block):
-    def __init__(self):
-        super().__init__()
-        self.steps = []
-
-    def forward(self, x):
-        return functools.reduce(lambda y, step: step(y), self.steps, super().forward(x))
 
 
 def toggling(begin):
@@ -508,3 +543,261 @@ OF_WEIGHTS = (
     *(write_through_data, new_data, new_parameter, tied_weights, loaded_checkpoint),
     moved_and_back,
 )
+
+
+# Stores. Each returns a function that reads its value, which is None at first, and one that writes.
+
+
+def in_slots():
+    held = dataclasses.make_dataclass("Slotted", ["value"], slots=True)(None)
+    return lambda: held.value, functools.partial(setattr, held, "value")
+
+
+def in_a_class():
+    kind = type("Shared", (), {"value": None})
+    return lambda: kind.value, functools.partial(setattr, kind, "value")
+
+
+def in_a_closure():
+    value = None
+
+    def write(x):
+        nonlocal value
+        value = x
+
+    return lambda: value, write
+
+
+def in_a_cache():
+    cached = functools.cache(lambda: [None])
+    return lambda: cached()[0], lambda x: cached().insert(0, x)
+
+
+def in_a_default():
+    def history(values=collections.deque([None], 2)):  # noqa: B006
+        return values
+
+    return lambda: history()[-1], lambda x: history().append(x)
+
+
+def in_a_generator():
+    def keep(value=None):
+        while True:
+            sent = yield value
+            value = value if sent is None else sent
+
+    next(keeper := keep())
+    return lambda: next(keeper), keeper.send
+
+
+STORES = in_slots, in_a_class, in_a_closure, in_a_cache, in_a_default, in_a_generator
+
+
+# Uses. Each takes the functions of a store and the model's device, and returns a step. A step saves
+# the same tensors in each call, since a checkpoint may repeat it.
+
+
+def counter(read, write, _):
+    def step(x):
+        write((read() or 0) + 1)
+        return x + read() % 5 / 10
+
+    return step
+
+
+def iterator(read, write, _):
+    write(itertools.cycle([0.1, -0.2, 0.3, 0.0, -0.1]))
+    return lambda x: x + next(read())
+
+
+def own_stream(read, write, device):
+    write(torch.Generator().manual_seed(5))
+    return lambda x: x + torch.rand(x.shape, generator=read(), dtype=torch.float32).to(device)
+
+
+def statistic(read, write, _):
+    """As a step cache does, it reads a number from the activations."""
+
+    def step(x):
+        earlier = read() or 0
+        write(x.detach().float().abs().mean().item())
+        return x + earlier / 4
+
+    return step
+
+
+def running_mean(read, write, device):
+    write(torch.zeros(WIDTH, device=device))
+
+    def step(x):
+        read().lerp_(x.detach().float().mean((0, 1)), 0.5)
+        return x - read()
+
+    return step
+
+
+def residual(read, write, _):
+    """It keeps all tokens for the next call, which may have another length."""
+
+    def step(x):
+        earlier = read()
+        write(x.detach() / 4)
+        if earlier is None:
+            return x
+        return x + (earlier if earlier.shape == x.shape else earlier[:, -2:].mean(1, keepdim=True))
+
+    return step
+
+
+def table(read, write, device):
+    """The first call of each length computes it, with a product at which a split can begin."""
+
+    @functools.lru_cache(2)
+    def of_length(tokens):
+        angles = torch.arange(tokens, device=device).float()[None, :, None] / 100
+        return F.linear(angles, torch.linspace(0, 1, WIDTH, device=device).float()[:, None]).sin()
+
+    write(of_length)
+    return lambda x: x + read()(x.shape[1])
+
+
+def outer_weight(read, write, device):
+    write(nn.Linear(WIDTH, WIDTH).to(device))
+    FURTHER_MODULES.append(read())
+    return lambda x: x + read()(x)
+
+
+USES = counter, iterator, own_stream, statistic, running_mean, residual, table, outer_weight
+
+
+def in_model(net, step):
+    net.steps.append(step)
+
+
+def in_layer(net, step):
+    net.blocks[0].steps.append(step)
+
+
+def in_hook(net, step):
+    net.last.register_forward_pre_hook(lambda _, args: step(*args))
+
+
+PLACES = in_model, in_layer, in_hook
+
+
+# Surroundings. Each patch and mode counts its effects, which must be as many as in the plain run.
+
+
+def scaled(y):
+    count("effects")
+    return y * 0.8
+
+
+def scaling(owner, name):
+    original = getattr(owner, name)
+    return mock.patch.object(owner, name, lambda *args, **kw: scaled(original(*args, **kw)))
+
+
+def patch_of_attention():
+    return scaling(F, "scaled_dot_product_attention")
+
+
+def patch_of_a_python_function():
+    return scaling(F, "layer_norm")
+
+
+def patch_of_a_method():
+    return scaling(torch.Tensor, "tanh")
+
+
+def patch_below_a_function():
+    return scaling(torch, "layer_norm")
+
+
+def method_below_a_function():
+    return scaling(torch.Tensor, "sigmoid")
+
+
+class ScalingFunctions(TorchFunctionMode):
+    def __torch_function__(self, func, types, args=(), kwargs=None):
+        y = func(*args, **kwargs or {})
+        return scaled(y) if func in (F.linear, F.scaled_dot_product_attention) else y
+
+
+class ScalingOperators(TorchDispatchMode):
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        y = func(*args, **kwargs or {})
+        return scaled(y) if func is torch.ops.aten.tanh.default else y
+
+
+def function_mode():
+    return ScalingFunctions()
+
+
+def dispatch_mode():
+    return ScalingOperators()
+
+
+def saving_on_the_host():
+    return save_on_cpu()
+
+
+def saving_copies():
+    return saved_tensors_hooks(lambda x: x.detach().clone(), lambda x: x)
+
+
+def lossy_saving():
+    def pack(x):
+        is_activation = x.is_floating_point() and x.shape[-1:] == (WIDTH,)
+        return x.detach() * 0.9 if is_activation else x.detach()
+
+    return saved_tensors_hooks(pack, lambda x: x)
+
+
+@contextlib.contextmanager
+def setting(read, write, value):
+    earlier = read()
+    write(value)
+    try:
+        yield
+    finally:
+        write(earlier)
+
+
+def determinism():
+    read = torch.are_deterministic_algorithms_enabled
+    return setting(read, torch.use_deterministic_algorithms, True)
+
+
+def default_dtype():
+    return setting(torch.get_default_dtype, torch.set_default_dtype, torch.float64)
+
+
+def default_device():
+    return torch.device("cpu")
+
+
+def math_attention():
+    return sdpa_kernel(SDPBackend.MATH)
+
+
+def anomaly_detection():
+    return torch.autograd.set_detect_anomaly(True)
+
+
+# A call that begins under one of these runs whole. An operator then runs in the script alone.
+AGAINST_CALLS = dispatch_mode, lossy_saving
+AGAINST_OPERATORS = *AGAINST_CALLS, patch_below_a_function, method_below_a_function
+SURROUNDINGS = (
+    *(patch_of_attention, patch_of_a_python_function, patch_of_a_method, function_mode),
+    *(saving_on_the_host, saving_copies, *AGAINST_OPERATORS),
+    *(determinism, default_dtype, default_device, math_attention, anomaly_detection),
+)
+
+
+def extents_of(surrounding):
+    """Returns what a script may put into this block."""
+    if surrounding in (default_dtype, math_attention):
+        # Other code would draw float64 inputs, or a checkpoint would repeat another kernel.
+        return ("a layer", "the script") if surrounding is math_attention else ("a layer",)
+    return "a layer", "some calls", *["the script"] * (surrounding not in AGAINST_CALLS)

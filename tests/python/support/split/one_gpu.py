@@ -1,12 +1,13 @@
 """The generator of scripts for one GPU, which SEQSYNC_SPLIT=single gives helpers.
 
-A seed draws a job of drawn.py without its collectives. It adds values and edits from changes.py,
-the moments at which the script changes those, and further calls around each training call.
+A seed draws a job of drawn.py without its collectives. From changes.py, it adds values and edits
+with the moments at which the script changes those, state that the model writes, and patches, modes
+and settings. It also adds further calls around each training call.
 
     python -m support.split.one_gpu FOLDER SEED...
 
 runs the scripts of these seeds one after another. It saves what each has seen as FOLDER/SEED, and
-then prints the seed. Helpers take this file and its imports for the script's own code.
+then prints the seed.
 """
 
 import contextlib
@@ -25,14 +26,17 @@ import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-import seqsync.torch
+import seqsync
+from seqsync.torch._sharded.tensor import is_split
 from support.split import changes, drawn, drivers
+from support.split.changes import PLACES, STORES
 from support.split.jobs import PROBES, WIDTH, Job, count, counted, error, reset_accelerate
 from support.split.short import threshold
 
 DRIVERS = "own loop", "own loop", "own loop", "accelerate", "Trainer"
 BATCHES = 6
 PROMPT_TOKENS = 1024  # By default, only longer samples are split.
+THRESHOLDS = "", *["0", "40"] * 4  # The default needs long samples, which are slow.
 WITH_COLLECTIVES = "sum before", "weight after", "gather", "barrier"
 EVENTS = (
     *("dropped call", "short call", "chained call", "retained graph", "own backward", "critic"),
@@ -61,7 +65,6 @@ class Changing(drawn.Drawn):
         self.activation = nn.Identity()
         self.function = torch.positive
         self.steps = []
-        self.most_whole = script.most_whole
 
     @property
     def device(self):
@@ -73,7 +76,7 @@ class Changing(drawn.Drawn):
         if condition and condition.generator:
             x = x + torch.randn(WIDTH, generator=condition.generator).to(x.device)
         y = super().forward(x, notes)
-        count("split calls", seqsync.torch.local_part(y).shape != y.shape)
+        count("split calls", is_split(y))
         for step in self.activation, self.function, *self.steps:
             y = step(y)
         return Output(y) if condition else y
@@ -83,7 +86,7 @@ class Call(NamedTuple):
     batch: int
     is_long: bool
     is_split: bool
-    has_gradients: bool
+    may_be_whole: bool
 
 
 class Loss(drawn.Loss):
@@ -94,7 +97,6 @@ class Loss(drawn.Loss):
         self.stack = stack  # which ends with the script
         self.seen = []
         self.calls = []
-        self.whole_in_calls = 0
         self.batch = -1
         self.generator = torch.Generator().manual_seed(3)
         self.writers = []
@@ -123,6 +125,10 @@ class Loss(drawn.Loss):
             write(1.0)
             getattr(changes, site)(self.net, read)
             self.writers.append(write)
+        for store, use, place in self.script.stored:
+            step = getattr(changes, use)(*getattr(changes, store)(), self.job.device)
+            getattr(changes, place)(self.net, step)
+        self.net.blocks[0].surroundings = self.script.around("a layer")
         for name in self.script.edits:
             edit = getattr(changes, name)(self.net)
             self.edits.append(self.stack.enter_context(contextlib.closing(edit)))
@@ -143,13 +149,14 @@ class Loss(drawn.Loss):
         if script.argument:
             generator = self.generator if script.argument == "generator" else None
             condition = Condition(torch.rand(WIDTH, device=x.device), random.random(), generator)
-        split, whole = counted("split calls"), counted("long and whole")
-        with torch.autocast(x.device.type, torch.bfloat16, script.autocast and self.batch % 2 == 1):
+        split = counted("split calls")
+        surroundings = script.around("some calls") if self.batch % 3 else []
+        casts = script.autocast and self.batch % 2 == 1
+        with torch.autocast(x.device.type, torch.bfloat16, casts), changes.inside(surroundings):
             y = model(x, notes, condition)
         is_long = x.shape[1] > script.most_whole
-        is_split = counted("split calls") > split
-        self.calls.append(Call(self.batch, is_long, is_split, torch.is_grad_enabled()))
-        self.whole_in_calls += counted("long and whole") - whole
+        may_be_whole = any(each in changes.AGAINST_CALLS for each in surroundings)
+        self.calls.append(Call(self.batch, is_long, counted("split calls") > split, may_be_whole))
         y = y.sample if condition else y
         self.note("an output", y)
         return y.float()
@@ -245,6 +252,8 @@ class Loss(drawn.Loss):
 class Script(drawn.Script):
     values: Sequence[tuple[str, str]] = ()  # each with its source and its site
     edits: Sequence[str] = ()
+    stored: Sequence[tuple[str, str, str]] = ()  # each with its store, its use and its place
+    surroundings: Sequence[tuple[str, str]] = ()  # each with its extent
     writes_after_calls: bool = False  # and before their backward passes
     edits_after_calls: bool = False
     argument: str = ""  # what a dataclass brings to the call
@@ -252,7 +261,7 @@ class Script(drawn.Script):
 
     @classmethod
     def draw(cls, seed):
-        """Consecutive seeds go round the sources, the edits and the events."""
+        """Consecutive seeds go round the sources, edits, uses, surroundings and events."""
         draw = random.Random(f"one GPU {seed}")
         job = drawn.Script.draw(seed, draw.choice(DRIVERS))
 
@@ -269,11 +278,20 @@ class Script(drawn.Script):
         has_checkpoints = job.reentrant is not None or "toggled_checkpoints" in edits
         return cls(
             **vars(job)
-            | {"habits": [x for x in job.habits if x not in WITH_COLLECTIVES], "between": between},
+            | {"habits": [x for x in job.habits if x not in WITH_COLLECTIVES], "between": between}
+            | {"threshold": draw.choice(THRESHOLDS)},
             values=[
                 (x.__name__, draw.choice(changes.SITES).__name__) for x in some(changes.SOURCES, 3)
             ],
             edits=edits,
+            stored=[
+                tuple(x.__name__ for x in (draw.choice(STORES), use, draw.choice(PLACES)))
+                for use in some(changes.USES, 3)
+            ],
+            surroundings=[
+                (x.__name__, draw.choice(changes.extents_of(x)))
+                for x in some(changes.SURROUNDINGS, 2)
+            ],
             writes_after_calls=draw.random() < 0.5,
             edits_after_calls=draw.random() < 0.4 and not has_checkpoints,
             argument=draw.choice(["", "", "numbers", "numbers", "generator"]),
@@ -284,6 +302,9 @@ class Script(drawn.Script):
     def most_whole(self):
         """The tokens of the longest call that need not be split. No model splits 3 tokens."""
         return max(int(self.threshold or PROMPT_TOKENS), 3)
+
+    def around(self, extent):
+        return [getattr(changes, name) for name, x in self.surroundings if x == extent]
 
     def model(self):
         return Changing(self)
@@ -309,6 +330,7 @@ def run(script, device):
     reset_accelerate()
     PROBES.clear()
     changes.FURTHER_MODULES.clear()
+    changes.Block.most_whole = script.most_whole
     job = Job(script.driver, device)
     with contextlib.ExitStack() as stack:
         caught = stack.enter_context(warnings.catch_warnings(record=True))
@@ -316,7 +338,8 @@ def run(script, device):
         stack.enter_context(threshold(script.threshold))
         loss = Loss(script, job, stack)
         stack.enter_context(register_optimizer_step_pre_hook(loss.before_step))
-        script.train(job, loss)
+        with changes.inside(script.around("the script")):
+            script.train(job, loss)
         state = *loss.weights(), *loss.net.buffers()
         loss.note("the weights", torch.cat([x.flatten().float() for x in state]))
     draws = [torch.rand((), device=x).item() for x in ("cpu", job.device)]
@@ -324,9 +347,9 @@ def run(script, device):
     return {
         "tensors": loss.seen,
         "log": list(map(float, job.log)),
-        "exact": [*draws, random.random(), np.random.rand(), loss.net.calls],
+        "exact": [*draws, random.random(), np.random.rand(), loss.net.calls, counted("effects")],
         "calls": list(map(tuple, loss.calls)),
-        "whole in backward": counted("long and whole") - loss.whole_in_calls,
+        "whole layers": counted("whole layers"),  # in either pass
         "warnings": [str(x.message) for x in caught if x.category is seqsync.SeqsyncWarning],
     }
 
