@@ -7,7 +7,7 @@ import signal
 import pytest
 from support.processes import finish, line
 
-from .running import CPUS, FOUR_GPUS, GPUS, compare, on, start
+from .running import CPUS, FOUR_GPUS, GPUS, compare, on, shortened, start
 
 pytestmark = pytest.mark.slow
 
@@ -18,7 +18,7 @@ STEP_SECONDS = 15
 
 def check_failures(place, machine, expected, **variables):
     """`expected` has the split calls of each case, and the pattern of its one error, if any."""
-    cases = compare(place, machine, "failures.py", *expected, **variables)
+    cases = compare(place, machine, "failures.py", *expected, **shortened(machine), **variables)
     for name, (splits, pattern) in expected.items():
         errors = cases[name].notes("error")
         assert [bool(re.search(pattern, x)) for x in errors] == [True] * bool(pattern), errors
@@ -34,7 +34,6 @@ def test_new_helpers_follow_a_death_or_a_signal(place, machine):
         "dies_with_kept_tensor": (2, f"split over helpers that are gone, since {KILLED}"),
         "dies_in_forward": (3, f"^Error: {KILLED}"),
         "handler_returns": (3, ""),
-        "interrupted": (3, "^KeyboardInterrupt"),
         "preempted_in_hang": (3, "^RuntimeError: preempted"),
         "cannot_restart": (1, ""),
     }
@@ -46,20 +45,15 @@ def test_new_helpers_follow_a_death_or_a_signal(place, machine):
     assert re.search(f"runs unsplit, since the script has no helpers: {HELPER} has ended", warning)
 
 
-@pytest.mark.thorough
-@pytest.mark.cases(in_ci=["2-gpus"])
-@on(CPUS, GPUS, FOUR_GPUS)
-def test_a_backward_pass_names_a_dead_helper(place, machine):
-    check_failures(place, machine, {"dies_in_backward": (3, f"^Error: {KILLED}")})
-
-
 @pytest.mark.prerelease
 @on(CPUS, GPUS, FOUR_GPUS)
-def test_a_helper_dies_outside_the_passes(place, machine):
+def test_further_moments_of_a_death_and_ctrl_c(place, machine):
     expected = {
         "dies_at_start": (1, ""),
         "dies_between_calls": (3, ""),
         "dies_before_backward": (3, f"^Error: {KILLED}"),
+        "dies_in_backward": (3, f"^Error: {KILLED}"),
+        "interrupted": (3, "^KeyboardInterrupt"),
     }
     check_failures(place, machine, expected)
 

@@ -1,5 +1,7 @@
 """On slow links, helpers keep frozen weights, and never use one that the script has changed."""
 
+import re
+
 import mock_gpu
 import pytest
 
@@ -11,13 +13,17 @@ pytestmark = pytest.mark.slow
 SENT = {
     "unchanged": [2, 0, 0],
     "edited": [2, 1, 1, 1, 1, 0],
+    "lost_helper": [2, 2],
 }
-SPLITS = {name: len(steps) for name, steps in SENT.items()} | {
+SPLITS = {
+    "unchanged": 3,
+    "edited": 6,
     "edited_between_passes": 2,
     "edited_before_recomputation": 2,
     "edited_in_call": 3,
     "offloaded": 2,
-    "edited_by_a_thread": 3,
+    "lost_helper": (3, "the script starts new helpers"),
+    "edited_by_a_thread": 2,
 }
 
 
@@ -27,5 +33,7 @@ SPLITS = {name: len(steps) for name, steps in SENT.items()} | {
 def test_a_weight_is_sent_again_only_after_a_change(place, machine):
     cases = check(place, machine, "weights.py", SPLITS, **mock_gpu.settings(link=1e8))
     assert {name: cases[name].notes("sent") for name in SENT} == SENT
+    (error,) = cases["lost_helper"].notes("error")
+    assert re.match("Error: the helper on GPU [1-3] was ended by SIGKILL", error)
     (error,) = cases["edited_by_a_thread"].notes("error")
     assert error.startswith("UnsupportedError: a weight or a table has changed during a split pass")

@@ -78,22 +78,19 @@ PASSES = {
     "unused_input": 1,
     "conjugate_table": 1,
     "comparisons": 1,
-    "hook_on_node": 1,
     "old_module_hook": (0, "runs unsplit, since it has a hook from register_backward_hook"),
     "large_dropout": 1,
     "shared_memory": 2,
     "write_to_weights_no_checkpoint": 1,
     "write_to_weights_non_reentrant": 1,
-    "new_data_of_a_weight": 1,
     "write_in_hook": 1,
     "write_to_input": 1,  # It ends the helpers, and so is the last.
 }
-# The errors of the cases that only the plain run completes
-REFUSED = {
-    "dispatch_mode_in_backward": "the dispatch mode DoublingOperator surrounds the backward pass",
-    "hook_on_node": "a hook on the grad_fn of a sharded tensor",
-    "write_to_input": "since the call at .* has changed through .data",
-}
+
+
+def check_refusal(case, pattern):
+    (error,) = case.notes("error")
+    assert re.match(f"UnsupportedError: {pattern}", error), error
 
 
 @pytest.mark.oldest
@@ -104,9 +101,8 @@ def test_loops_patches_and_backward_passes(place, machine):
     if machine.has_gpus:  # The mock cannot run the kernels of sparse tensors.
         del expected["sparse_gradients"]
     cases = check(place, machine, "loops.py", expected, **shortened(machine))
-    for name, pattern in REFUSED.items():
-        (error,) = cases[name].notes("error")
-        assert re.match(f"UnsupportedError: {pattern}", error), error
+    check_refusal(cases["dispatch_mode_in_backward"], "the dispatch mode DoublingOperator")
+    check_refusal(cases["write_to_input"], "since the call at .* has changed through .data")
     # Equal masks in two layers, or in two shards, would keep 3/4 of their product.
     (shares,) = cases["large_dropout"].notes("kept shares")
     assert shares == pytest.approx([3 / 4, 9 / 16, 9 / 16], abs=0.005)
@@ -120,6 +116,15 @@ def test_each_checkpoint_with_functions_and_writes(place, machine):
     # PyTorch refuses `autograd.grad` or a second pass for the other kinds.
     expected |= {f"several_passes_{x}": 3 for x in ("no_checkpoint", "nested", "offloaded_inputs")}
     check(place, machine, "loops.py", expected, **shortened(machine))
+
+
+@pytest.mark.prerelease
+@on(CPUS, GPUS)
+def test_a_pass_refuses_what_would_reach_one_shard_only(place, machine):
+    expected = {"hook_on_node": 1, "new_data_of_a_weight": (1, "the script starts new helpers")}
+    cases = check(place, machine, "loops.py", expected, **shortened(machine))
+    check_refusal(cases["hook_on_node"], "a hook on the grad_fn of a sharded tensor")
+    check_refusal(cases["new_data_of_a_weight"], "the script has assigned other values to .data")
 
 
 @pytest.mark.thorough

@@ -284,10 +284,11 @@ def comparisons():
 
 def hook_on_node():
     def add_hook(y):
-        with common.noting_error():
-            y.grad_fn.register_prehook(lambda grads: grads)
+        y.grad_fn.register_prehook(lambda grads: (grads[0].clamp(-1e-5, 1e-5),))
 
-    return trained(with_layer(add_hook))
+    with common.noting_error():
+        trained(with_layer(add_hook))
+    return {}
 
 
 def old_module_hook():
@@ -365,8 +366,9 @@ def new_data_of_a_weight():
     model = Model()
     y, _ = model(*inputs())
     model.blocks[1].norm.weight.data = 2 * model.blocks[1].norm.weight.data
-    y.square().mean().backward()
-    return gradients(model)
+    with common.noting_error():
+        y.square().mean().backward()
+    return {}
 
 
 def write_in_hook():

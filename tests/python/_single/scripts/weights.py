@@ -4,6 +4,7 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import common
+import failures
 import mock_gpu
 import torch
 from common import DEVICE, clip, gradients, note
@@ -114,6 +115,19 @@ def offloaded():
     return {"first": first, "second": model(clip())}
 
 
+def lost_helper():
+    """It dies in a backward pass, and the new ones have no weight."""
+    model = Model()
+
+    def lose():
+        with model.blocks[1].register_full_backward_hook(lambda *_: failures.kill_a_helper()):
+            loss = model(clip()).sum()
+            with common.noting_error():
+                loss.backward()
+
+    return steps(model, lose)
+
+
 @torch.no_grad()
 def edited_by_a_thread():
     """No operator of the call shows this write, so the call must refuse to return."""
@@ -124,10 +138,9 @@ def edited_by_a_thread():
         def edit(*_):
             pool.submit(model.weight.data.mul_, 2).result()
 
-        x = clip()
         with model.blocks[1].register_forward_pre_hook(edit), common.noting_error():
-            model(x)
-    return {"later": model(x)}
+            model(clip())
+    return {}
 
 
 if __name__ == "__main__":
