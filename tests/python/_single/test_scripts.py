@@ -26,7 +26,7 @@ LOOPS = {
     "swapped_average": 8,
     "block_swapping": 4,
     "own_arguments": 4,
-    "sparse_gradients": (4, "embedding .* the sum of its gradients would be dense"),
+    "sparse_gradients": 4,
     "weight_hooks": 4,
     "other_thread": 4,
     "notebook": 4,
