@@ -5,14 +5,16 @@ import re
 import pytest
 from _sharded.kernels.libraries import INSTALLED
 from support.processes import finish
+from support.versions import has
 
 from .running import CPUS, FOUR_GPUS, GPUS, THREE_CPUS, check, on, shortened, variables_for
 
 pytestmark = pytest.mark.slow
 
 ALONE = "Swish .* in the script alone, since it has no rule"
-CHECKPOINTS = """no_checkpoint non_reentrant reentrant selective nested nested_reentrant mixed
+CHECKPOINTS = """no_checkpoint non_reentrant reentrant nested nested_reentrant mixed
     offloaded offloaded_inputs""".split()
+CHECKPOINTS += ["selective"] * has("torch", "2.5")
 PATCH = "in the script alone, since it calls a function of PyTorch that the script has replaced"
 MODE = "since helpers lack the dispatch mode DoublingOperator"
 HOOKS = "since helpers lack hooks on saved tensors"
