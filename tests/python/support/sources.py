@@ -43,6 +43,7 @@ FOREIGN = {
     "torch._sharded.offloading.marks": "_consume_mark _current_manager",
     "torch._sharded.interop.xformers": "_bias _subtensor",
     "torch._models.transformers.own_function": "_attn_implementation",
+    "torch._models.transformers.ordered_experts": "_experts_implementation",
     "torch._models.transformers.windows": "_attn_implementation",
     "torch._models.transformers.generation": "_is_stateful _get_stopping_criteria",
     "torch._samples.attention_kernels": "_diffusers_flash_attn_3 _flash_attn_forward",

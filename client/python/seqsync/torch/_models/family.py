@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from torch import nn
 
@@ -35,6 +36,10 @@ class Family:
 
     def plain_scope(self, model: nn.Module, inputs: Inputs) -> Scope | None:
         """Returns the scope for a call that needs none of `prepare`, and skips no padding."""
+        return None
+
+    def plain_forward(self, module: nn.Module) -> Callable[..., Any] | None:
+        """Returns the `forward` of a part in such a call. It gets `module` and its method."""
         return None
 
     def uses_cache(self, inputs: Inputs) -> bool:

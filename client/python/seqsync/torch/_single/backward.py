@@ -37,9 +37,10 @@ from seqsync.torch._transport import group
 
 # The backward methods of these communicate, or run a pass of their own that may.
 _COMMUNICATING = (
-    *(group.LinearMap, halos.JoinAgain, head_chunks.Chunks, trace.Switch),
+    *(group.LinearMap, halos.JoinAgain),
     *(host.HostAttention, device.DeviceAttention, script.ToHeads, script.ToTokens),
 )
+_OF_LOGITS = head_chunks.Chunks, trace.Switch  # likewise, but they take None for a gradient
 OF_SHARD = "seqsync shard"  # in the metadata of a node that the script's code has got
 _BUSY_SECONDS = 0.002  # of a wait for the GPU, after which it sleeps between two looks
 _POLL_SECONDS = 0.0001
@@ -80,9 +81,12 @@ thread = _Thread()
 @functools.cache
 def install() -> None:
     """Has all ranks meet before each collective of a backward pass."""
-    for cls in _COMMUNICATING:
-        cls.forward = staticmethod(around(cls.forward, _numbered))  # type: ignore[method-assign]
-        cls.backward = staticmethod(around(cls.backward, _backward_of_node))  # type: ignore[method-assign]
+    for cls in *_COMMUNICATING, *_OF_LOGITS:
+        is_of_logits = cls in _OF_LOGITS
+        forward = around(cls.forward, _numbered if is_of_logits else _noting_outputs)
+        backward = around(cls.backward, _backward_of_node if is_of_logits else _unless_none)
+        cls.forward = staticmethod(forward)  # type: ignore[method-assign]
+        cls.backward = staticmethod(backward)  # type: ignore[method-assign]
     for name in "begin", "leave":
         setattr(BackwardPasses, name, after_meeting(name, getattr(BackwardPasses, name)))
 
@@ -133,6 +137,29 @@ def _numbered(forward: Callable[..., Any], ctx: Any, *arguments: object) -> Any:
 
 def _backward_of_node(backward: Callable[..., Any], ctx: Any, *grads: Tensor) -> Any:
     return _met((type(ctx).__name__, ctx.order), backward, ctx, *grads)
+
+
+def _noting_outputs(forward: Callable[..., Any], ctx: Any, *arguments: object) -> Any:
+    ctx.set_materialize_grads(False)
+    result = _numbered(forward, ctx, *arguments)
+    outputs = result if isinstance(result, tuple) else [result]
+    ctx.output_forms = [(y.shape, y.dtype, y.device) for y in outputs]
+    return result
+
+
+def _unless_none(backward: Callable[..., Any], ctx: Any, *grads: Tensor | None) -> Any:
+    """Passes the script's None on, since an optimizer skips a weight only without a gradient."""
+    pairs = zip(grads, ctx.output_forms, strict=True)
+    filled = [
+        torch.zeros(shape, dtype=dtype, device=device) if grad is None else grad
+        for grad, (shape, dtype, device) in pairs
+    ]
+    if running.is_agreed:
+        return backward(ctx, *filled)
+    with lock:
+        if not meet((type(ctx).__name__, ctx.order), any(x is not None for x in grads)):
+            return (None,) * len(ctx.needs_input_grad)
+        return messages.on_all_ranks(None, backward, ctx, *filled)
 
 
 # The script
@@ -225,16 +252,17 @@ def _end() -> None:
 
 def confirm() -> None:
     """Ends a pass. After a helper's death, NCCL's collectives end with wrong values. Collective."""
-    if process.device.type == "cuda":
-        _wait_for_gpu()
+    wait_for_gpu()
     if len({layouts for (layouts,) in process.group.numbers(process.layouts)}) > 1:
         raise Error("the script and its helpers have split a tensor in different ways")
     for check in after_pass if process.helpers else ():
         check()
 
 
-def _wait_for_gpu() -> None:
+def wait_for_gpu() -> None:
     """The script's signal handlers cannot run while it waits inside CUDA."""
+    if process.device.type != "cuda":
+        return
     end = torch.cuda.current_stream().record_event()
     if not process.helpers:
         end.synchronize()
@@ -243,6 +271,7 @@ def _wait_for_gpu() -> None:
     while not end.query():  # The thread that watches the collectives has the deadline.
         process.script.check()
         time.sleep(0 if time.monotonic() < busy_until else _POLL_SECONDS)
+    process.script.check()
 
 
 # A helper

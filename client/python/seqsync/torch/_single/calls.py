@@ -32,7 +32,7 @@ from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed, running
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.operators import Kwargs
 from seqsync.torch._single import backward, decision, job, model_code, patches, split_call
-from seqsync.torch._single.decision import Choice, Model
+from seqsync.torch._single.decision import CallDecision, Model
 from seqsync.torch._single.job import ScriptRun
 from seqsync.torch._single.process import process
 from seqsync.torch._split.calls import parts
@@ -51,6 +51,11 @@ class _Thread(threading.local):
 _thread = _Thread()
 _models = WeakIdKeyDictionary()  # each with its `Model`, once it has had a long call
 _runs: list[ScriptRun] = []  # that of this process
+
+
+def models() -> list[Model]:
+    """Returns what is known of each model that has had a long call."""
+    return [model for model in list(_models.values()) if model]
 
 
 def look_at(built: list[nn.Module], run: ScriptRun) -> None:
@@ -212,7 +217,7 @@ def _obstacle(run: ScriptRun, module: nn.Module, inputs: Inputs) -> str | None:
 
 @contextlib.contextmanager
 def _on_route(
-    run: ScriptRun, model: Model, module: nn.Module, inputs: Inputs, found: Choice
+    run: ScriptRun, model: Model, module: nn.Module, inputs: Inputs, found: CallDecision
 ) -> Iterator[Method | None]:
     with contextlib.ExitStack() as stack:
         cause = None if found.reason.is_split else found.reason.value
@@ -242,7 +247,9 @@ def _on_route(
 
 
 @contextlib.contextmanager
-def _whole(model: Model, cause: str, warns: bool, found: Choice | None = None) -> Iterator[None]:
+def _whole(
+    model: Model, cause: str, warns: bool, found: CallDecision | None = None
+) -> Iterator[None]:
     _log(model, "runs whole", cause, found)
     if warns:
         warn(f"{model.name} runs unsplit, since {cause}", key=cause)
@@ -255,7 +262,7 @@ def _whole(model: Model, cause: str, warns: bool, found: Choice | None = None) -
         raise
 
 
-def _log(model: Model, route: str, cause: str, found: Choice | None) -> None:
+def _log(model: Model, route: str, cause: str, found: CallDecision | None) -> None:
     if os.environ.get("SEQSYNC_LOG") == "debug":
         text = f"seqsync: {model.name} {route}, since {cause}"
         if found and found.memory:

@@ -14,6 +14,7 @@ of what those write. Each use is hashed too, and the pass raises if all that has
 from __future__ import annotations
 
 import enum
+import itertools
 import weakref
 from collections.abc import Hashable, Iterable
 from typing import Any, NamedTuple
@@ -30,7 +31,10 @@ from seqsync.torch._transport.parts import is_dense
 
 LARGE_BYTES = 64 << 10
 _VIEWS_MAX = 64  # of one storage
+_UNCHECKED_MAX = 256  # pieces of hashes, which are then compared at once
 _HASH_SECONDS = 200e-6  # that the host needs to launch a hash
+
+Hash = list[Tensor]
 
 
 class Delivery(enum.IntEnum):
@@ -86,7 +90,7 @@ class OperandCopy:
 
     def __init__(self, x: Tensor) -> None:
         self.writes = compat.write_count(x)
-        self.hash: Tensor | None = None  # while they keep it
+        self.hash: Hash | None = None  # while they keep it
         self._storage = compat.weak_storage(x)
         self._form = Form.of(x)
         self._offset = int(x.storage_offset())
@@ -115,10 +119,12 @@ class OperandCopy:
 
     def check(self, values: Tensor) -> None:
         """Has the end of the pass raise unless the helpers have these `values`."""
-        differs = _hash(values) != self.hash
-        Kept.has_missed = differs if Kept.has_missed is None else Kept.has_missed | differs
+        assert self.hash is not None
+        Kept.unchecked += zip(_hash(values), self.hash, strict=True)
+        if len(Kept.unchecked) >= _UNCHECKED_MAX:
+            _compare_uses()
 
-    def present_hash(self) -> Tensor | None:
+    def present_hash(self) -> Hash | None:
         storage = self._storage()
         if storage is None or storage.nbytes() < self.nbytes:  # An offloader may shrink it.
             return None
@@ -142,6 +148,7 @@ class Kept:
     least_bytes = float("inf")
     room = 0.0  # of each helper, for all copies
     used = 0
+    unchecked: list[tuple[Tensor, Tensor]] = []  # the hashes of uses and of copies  # noqa: RUF012
     has_missed: Tensor | None = None  # a write, since the end of the latest pass
 
 
@@ -153,9 +160,21 @@ def _uncount(nbytes: int) -> None:
     Kept.used -= nbytes
 
 
-def _hash(values: Tensor) -> Tensor:
+def _hash(values: Tensor) -> Hash:
     with torch.inference_mode(False):
-        return hashes.on_gpu([memory_of(values)], values.device)
+        return hashes.fingerprint(memory_of(values))
+
+
+def _differ(pairs: Iterable[tuple[Tensor, Tensor]]) -> Tensor:
+    first, second = map(torch.cat, zip(*pairs, strict=True))
+    return (first != second).any()
+
+
+def _compare_uses() -> None:
+    if Kept.unchecked:
+        differs = _differ(Kept.unchecked)
+        Kept.unchecked = []
+        Kept.has_missed = differs if Kept.has_missed is None else Kept.has_missed | differs
 
 
 def copy_of(x: Tensor) -> OperandCopy:
@@ -187,6 +206,7 @@ def start(bandwidth: float) -> None:
     """Begins anew with helpers whose links carry so many bytes in a second."""
     for copy in list(Kept.copies):
         copy.drop()
+    Kept.unchecked = []
     Kept.has_missed = None
     Kept.least_bytes = max(bandwidth * _HASH_SECONDS, LARGE_BYTES)
 
@@ -196,21 +216,24 @@ def drop_changed() -> None:
     kept = list(Kept.copies)
     while kept and Kept.used > Kept.room:
         kept.pop().drop()
-    flags = {}
+    pairs = {}
     with compat.without_modes():
         for copy in kept:
             if (present := copy.present_hash()) is None:
                 copy.drop()
             else:
-                flags[copy] = present != copy.hash
-        are_changed = torch.stack(list(flags.values())).tolist() if flags else []
-    for copy, is_changed in zip(flags, are_changed, strict=True):
-        if is_changed:
-            copy.drop()
+                pairs[copy] = list(zip(present, copy.hash or (), strict=True))
+        if not (pairs and _differ(itertools.chain(*pairs.values()))):
+            return
+        are_changed = torch.stack(list(map(_differ, pairs.values()))).tolist()
+    for copy in itertools.compress(pairs, are_changed):
+        copy.drop()
 
 
 def check_uses() -> None:
     """Follows a pass."""
+    with compat.without_modes():
+        _compare_uses()
     has_missed, Kept.has_missed = Kept.has_missed, None
     if has_missed is not None and has_missed.item():
         raise UnsupportedError(
@@ -228,6 +251,9 @@ class _HeldCopy:
     kept: torch.UntypedStorage | None = None
 
 
+_kept_storages: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
+
+
 def memory_for(number: int, form: Form, action: Delivery) -> Tensor:
     """Returns a helper's tensor for the copy with this `number`."""
     held = objects.setdefault(number, _HeldCopy())
@@ -239,4 +265,9 @@ def memory_for(number: int, form: Form, action: Delivery) -> Tensor:
         held.storage = compat.weak_storage(x)
     if action == Delivery.KEEP:
         held.kept = x.untyped_storage()
+        _kept_storages.add(held.kept)
     return x
+
+
+def is_kept(x: Tensor) -> bool:
+    return type(x) is Tensor and is_dense(x) and x.untyped_storage() in _kept_storages

@@ -100,7 +100,7 @@ class _Training:
 
 
 @dataclasses.dataclass
-class Choice:
+class CallDecision:
     reason: SplitReason
     has_gradients: bool
     measures: bool = False
@@ -116,7 +116,7 @@ class _VaeCall(NamedTuple):
     clip: clips.Clip
 
 
-def decide(run: ScriptRun, model: Model, module: nn.Module, inputs: Inputs) -> Choice:
+def decide(run: ScriptRun, model: Model, module: nn.Module, inputs: Inputs) -> CallDecision:
     weights = tree.parameters(module)
     trainable = bytes([p.requires_grad for p in weights])
     needs_gradient = any(trainable) or any(x.requires_grad for x in tensors_of(inputs).values())
@@ -127,7 +127,7 @@ def decide(run: ScriptRun, model: Model, module: nn.Module, inputs: Inputs) -> C
     tokens = limits.predict(shape.sizes)
     limits.integers.add(shape)
     nearest = limits.nearest(kind, shape, tokens)
-    found = Choice(SplitReason.UNMEASURED, has_gradients, nearest.is_worth_measuring, tokens)
+    found = CallDecision(SplitReason.UNMEASURED, has_gradients, nearest.is_worth_measuring, tokens)
     found.shape = shape
     found.kind = kind
     calls_left = _Training.calls_left() if has_gradients else 1
@@ -146,7 +146,7 @@ def decide(run: ScriptRun, model: Model, module: nn.Module, inputs: Inputs) -> C
     return found
 
 
-def _if_it_fits(run: ScriptRun, model: Model, found: Choice, inputs: Inputs) -> SplitReason:
+def _if_it_fits(run: ScriptRun, model: Model, found: CallDecision, inputs: Inputs) -> SplitReason:
     limits = model.limits[found.has_gradients]
     if run.splits_trials and limits.transformer.weights < _TRIAL_WEIGHTS:
         return SplitReason.TRIAL
@@ -173,7 +173,7 @@ def _if_it_fits(run: ScriptRun, model: Model, found: Choice, inputs: Inputs) -> 
 
 def decide_for_vae(
     run: ScriptRun, model: Model, vae: nn.Module, method: str, inputs: Inputs
-) -> Choice:
+) -> CallDecision:
     """Decides for `encode` or `decode` without gradients, which have no tokens to count."""
     measured = model.clips[method]
     clip = clips.describe(vae, method == "decode", inputs)
@@ -184,10 +184,12 @@ def decide_for_vae(
     if run.threshold() == 0 or math.isinf(need):
         reason = SplitReason.UNMEASURED if run.threshold() != 0 else SplitReason.ABOVE_LIMIT
     memory = None if math.isinf(need) else (need, allowed)
-    return Choice(reason, False, clip not in measured, memory=memory, clip=_VaeCall(measured, clip))
+    return CallDecision(
+        reason, False, clip not in measured, memory=memory, clip=_VaeCall(measured, clip)
+    )
 
 
-def learn(model: Model, found: Choice, call: RecordedCall, allocated: int, sent: int) -> None:
+def learn(model: Model, found: CallDecision, call: RecordedCall, allocated: int, sent: int) -> None:
     """Follows a split call, which has kept `allocated` bytes and has `sent` others."""
     model.latest = call
     model.sent_bytes = sent

@@ -8,12 +8,13 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from seqsync.errors import Error
 from seqsync.torch._core.out_of_memory import is_out_of_memory
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running, trusted
-from seqsync.torch._single import settings
+from seqsync.torch._single import copies, settings
 from seqsync.torch._single.messages import Latest, MessageKind, on_all_ranks
 from seqsync.torch._single.process import objects, process
 
@@ -116,8 +117,20 @@ def _saving(modes: settings.OrderModes) -> contextlib.AbstractContextManager[Any
         hooks: contextlib.AbstractContextManager[Any] = objects[modes.saving].hooks()
         return hooks
     if modes.offloads:
-        return torch.autograd.graph.save_on_cpu(pin_memory=process.device.type == "cuda")
+        return torch.autograd.graph.saved_tensors_hooks(_to_host, _from_host)
     return _NOTHING
+
+
+def _to_host(x: Tensor) -> tuple[Tensor, torch.device]:
+    """It copies on CPUs too, since a later broadcast may write to the memory of an operand."""
+    if copies.is_kept(x):
+        return x.detach(), x.device
+    return x.detach().to("cpu", non_blocking=True, copy=True), x.device
+
+
+def _from_host(packed: tuple[Tensor, torch.device]) -> Tensor:
+    x, device = packed
+    return x.to(device, non_blocking=True)
 
 
 def _has_script_failed() -> bool:

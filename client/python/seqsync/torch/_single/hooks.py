@@ -110,6 +110,8 @@ class _ShardsGradients:
 
 def guard_node(node: Any) -> Any:
     """Returns the `grad_fn` of the script's shard, for the script's code."""
+    if "register_hook" in getattr(node, "__dict__", ()):  # It awaits the hook of a module.
+        return node
     if node is not None and backward.OF_SHARD not in node.metadata:
         node.metadata[backward.OF_SHARD] = True
         for register_hook in node.register_prehook, node.register_hook:
@@ -132,7 +134,9 @@ def guard_node_hooks() -> None:
 
 
 def _without_gradients(hook: Callable[..., Any], *gradients: object) -> Any:
-    return hook(*(_ShardsGradients() for _ in gradients))
+    given = [_ShardsGradients() for _ in gradients]
+    result = hook(*given)
+    return None if result is given[0] else result
 
 
 # The full backward hooks of modules

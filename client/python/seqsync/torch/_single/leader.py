@@ -99,12 +99,19 @@ class ScriptLeader:
         return observer.observe(name, (args, kwargs), run)
 
     def attend(
-        self, operands: Sequence[Tensor], keys: Keys | None, is_sdpa: bool, options: Kwargs
+        self,
+        operands: Sequence[Tensor],
+        keys: Keys | None,
+        is_sdpa: bool,
+        tokens_first: bool,
+        options: Kwargs,
     ) -> Tensor | None:
         if keys is None or not any(map(has_number, operands)) or patches.unknown_surroundings():
             return None
         states = settings.random_states() if options["dropout"] else None
-        return order(_attend, operands, keys, is_sdpa, options, states)
+        return order(
+            _attend, operands, keys, is_sdpa, options | {"tokens_first": tokens_first}, states
+        )
 
 
 def _offloads(cls: Any) -> bool:
@@ -131,7 +138,7 @@ def _attend(
         script = SdpaCall(F.scaled_dot_product_attention, given, has_dense_mask=False)
     attend = functools.partial(planned_attention.attend, running.call, q, k, v, keys)
     with settings.drawing_from(states):
-        return publish(attend(script=script, tokens_first=True, **options), operands)
+        return publish(attend(script=script, **options), operands)
 
 
 def _on_operator(func: Any, args: Any, kwargs: Kwargs) -> Any:

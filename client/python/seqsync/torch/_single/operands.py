@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import TensorWeakRef
 
+from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.logits.copies import mark_weight
 from seqsync.torch._sharded.operators import tensors_in
@@ -33,19 +34,20 @@ from seqsync.torch._transport.group import register_hook
 
 Transfer = Callable[[], Tensor]  # sends an operand, and returns what the script computes with
 
+_ORIGINAL = "_seqsync_original"
+
 
 class _Operand(NamedTuple):
     """Describes a plain operand of the running order. It does not keep its memory."""
 
-    tensor: Callable[[], Any]  # if something holds it
-    storage: Callable[[], Any]  # likewise, in a helper
+    values: Callable[[], Any]  # the script's tensor or a helper's storage, if something holds that
     form: Form
     copy: OperandCopy | None
     weight: Callable[[], Any]  # the script's parameter, of which it is an alias
 
 
 class Sent:
-    nbytes = 0  # so far
+    nbytes = 0  # so far, without those that the helpers have kept
 
 
 class _Thread(threading.local):
@@ -80,9 +82,12 @@ def _send(
         broadcast(values)
     if copy and action == Delivery.KEEP:
         copy.keep(values)
+        Sent.nbytes -= copy.nbytes
     if _may_be_saved():
+        if not x.is_contiguous():
+            vars(values)[_ORIGINAL] = x.detach()  # as long as autograd keeps `values`
         weight = TensorWeakRef(x) if isinstance(x, nn.Parameter) else _nothing
-        _note(_Operand(TensorWeakRef(values), _nothing, Form.of(values), copy, weight))
+        _note(_Operand(TensorWeakRef(values), Form.of(values), copy, weight))
     return _enter(x if has_gradient else None, values, number_of(copy) if copy else None)
 
 
@@ -93,7 +98,7 @@ def _receive(*description: Any) -> Tensor:
     if action != Delivery.USE:
         broadcast(values)
     if _may_be_saved():
-        _note(_Operand(TensorWeakRef(values), compat.weak_storage(values), form, None, _nothing))
+        _note(_Operand(compat.weak_storage(values), form, None, _nothing))
     return _enter(backward.new_anchor() if has_gradient else None, values, number)
 
 
@@ -159,51 +164,41 @@ def _send_again(order: int, operands: list[_Operand], latest_pass: list[int], _:
     if latest_pass[0] == backward.PassCounts.begun:
         return
     latest_pass[0] = backward.PassCounts.begun
-    saved = [x.tensor() for x in operands]
-    written = []
-    replaced = []
+    saved = [x.values() for x in operands]
+    due = []
     for position, (values, operand) in enumerate(zip(saved, operands, strict=True)):
         if process.helpers and values is not None:
+            _refresh(values)
+            _check_data(operand.weight(), values)
             if operand.copy and operand.copy.hash is not None:
                 operand.copy.check(values)
             else:
-                written.append(position)
-            if _has_other_data(operand.weight(), values):
-                replaced.append(position)
+                due.append(position)
     with lock, torch.no_grad():
-        written, replaced = backward.meet(("the operands", order), (written, replaced))
-        for position in written:
-            _write_again(operands[position], saved[position])
-        for position in replaced:
-            _replace_data(operands[position], saved[position])
+        for position in backward.meet(("the operands", order), due):
+            values, form = saved[position], operands[position].form
+            if not process.helpers:
+                values = form.new() if values is None else form.view(values)
+            broadcast(values.data)
 
 
-def _has_other_data(weight: Tensor | None, values: Tensor) -> bool:
-    """Returns True after `weight.data = new`. The plain run may have saved `weight` itself."""
+def _refresh(values: Tensor) -> None:
+    """`values` may be a copy of an operand with gaps."""
+    original = vars(values).get(_ORIGINAL)
+    if original is not None and original.data_ptr() != values.data_ptr():
+        copies.without_repeats(values.data).copy_(copies.without_repeats(original))
+
+
+def _check_data(weight: Tensor | None, values: Tensor) -> None:
+    """After `weight.data = new`, some of PyTorch's operators use the old values, and some not."""
     if type(weight) is not nn.Parameter or weight.data_ptr() == values.data_ptr():
-        return False
-    return (weight.shape, weight.dtype, weight.device) == (
-        values.shape,
-        values.dtype,
-        values.device,
-    )
-
-
-def _write_again(operand: _Operand, values: Any) -> None:
-    if not process.helpers:
-        storage = operand.storage()
-        values = operand.form.new() if storage is None else operand.form.view(storage)
-    broadcast(values.data)
-
-
-def _replace_data(operand: _Operand, values: Tensor | None) -> None:
-    """As in the plain run, a saved view keeps the old memory."""
-    new = operand.form.new()
-    if process.helpers:
-        new.copy_(operand.weight())
-    broadcast(new)
-    if values is not None:
-        values.data = new
+        return
+    is_alike = weight.shape == values.shape and weight.device == values.device
+    if is_alike and not torch.equal(weight.to(values.dtype), values):
+        raise UnsupportedError(
+            "the script has assigned other values to .data of a weight between a split call and "
+            "its backward pass; do that after backward()"
+        )
 
 
 class _Entry(torch.autograd.Function):
@@ -248,25 +243,31 @@ class _Exit(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor) -> Tensor:
         ctx.order = process.orders
+        ctx.set_materialize_grads(False)
         ctx.shape = x.shape
         result = x.detach() if process.helpers else x.new_empty(0)
         backward.note_border(ctx, backward.exits, result)
         return result
 
     @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> Tensor:
+    def backward(ctx: Any, *grads: Tensor | None) -> Tensor | None:
         (grad,) = grads
         if process.helpers:
             backward.begin()
         if torch.is_grad_enabled():
             return _differentiable(ctx, grad)
+        if grad is None:
+            return None
         return grad * process.group.size if process.helpers else grad.new_zeros(ctx.shape)
 
 
-def _differentiable(ctx: Any, grad: Tensor) -> Tensor:
+def _differentiable(ctx: Any, grad: Tensor | None) -> Tensor | None:
     """For a second derivative, all ranks need the same graph behind the script's gradient."""
     with lock:
-        has_gradient = backward.meet(("a result's gradient", ctx.order), grad.requires_grad)
+        wish = None if grad is None else grad.requires_grad
+        has_gradient = backward.meet(("a result's gradient", ctx.order), wish)
+        if has_gradient is None or grad is None:
+            return None
         values = grad.detach().contiguous() if process.helpers else grad.new_empty(ctx.shape)
         broadcast(values)
         source = grad if process.helpers else backward.new_anchor()

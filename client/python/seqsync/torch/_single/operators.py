@@ -26,6 +26,7 @@ from seqsync.torch._sharded.operators import Kwargs, Op, is_builtin, replace_ten
 from seqsync.torch._sharded.reporting import observer
 from seqsync.torch._sharded.reporting.activations import measuring
 from seqsync.torch._sharded.rules import gradients, metadata
+from seqsync.torch._sharded.rules.pointwise import POINTWISE
 from seqsync.torch._sharded.tensor import Sharded, defer, from_local, is_split
 from seqsync.torch._single import alone, copies, hooks, kernels, patches, settings
 from seqsync.torch._single.orders import order, publish
@@ -64,6 +65,8 @@ class SplittingMode(TorchFunctionMode):
         kwargs = compat.all_options(func, kwargs)
         entry = dispatch.look_up(func)
         if entry.may_be_patch and (replaced := unpatched.replaced_by(func)):
+            if compat.function_modes():  # In the plain run too, those get the script's wrapper.
+                return replaced.original(*args, **kwargs)
             with _patches.original_function(*replaced):  # The script's wrapper is running already.
                 return self.__torch_function__(replaced.original, types, args, kwargs)
         if running.is_agreed or torch.compiler.is_dynamo_compiling():
@@ -72,6 +75,8 @@ class SplittingMode(TorchFunctionMode):
             return func(args[0], alone.gather(args[1], "data=").detach())
         if copies.Kept.used and (entry.writes or kwargs):
             copies.note_writes(_targets(entry, args, kwargs))
+        if copies.Kept.used and compat.is_mutating_operator(func):
+            copies.note_writes(tensors_in((args, kwargs), []))
         if Sharded not in types and entry.name in _BEGINNINGS and running.call:
             if (position := _beginning(entry.name, args)) is not None:
                 # Other modes come first, and then `Sharded` passes it to `on_function`.
@@ -82,7 +87,8 @@ class SplittingMode(TorchFunctionMode):
 
 def _targets(entry: dispatch.KnownOperator, args: Sequence[Any], kwargs: Kwargs) -> list[Tensor]:
     writes_first = entry.writes or kwargs.get("inplace") is True
-    return tensors_in([kwargs.get("out"), args[:1] if writes_first else None], [])
+    first = args[:1] or kwargs.get("tensor")  # as `nn.init` passes it
+    return tensors_in([kwargs.get("out"), first if writes_first else None], [])
 
 
 def _beginning(name: str, args: Sequence[Any]) -> int | None:
@@ -157,10 +163,9 @@ def _order(
     if cause is None:
         states = settings.random_states() if _draws(name, args, kwargs) else None
         prepared = _prepared(name, args, kwargs)
+        has_kernels = not (_is_view(entry) or entry.rule is POINTWISE)  # among which to choose
         try:
-            return order(
-                _operator, path, *prepared, begins, states, reads_kernels=not _is_view(entry)
-            )
+            return order(_operator, path, *prepared, begins, states, reads_kernels=has_kernels)
         except UnsendableError as error:
             cause = str(error)
     return alone.run(name, func, args, kwargs, cause, is_opaque=path is None)

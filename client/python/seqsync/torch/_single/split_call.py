@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -18,11 +18,9 @@ from seqsync.torch._core.gpu.allocator import allocator_bytes
 from seqsync.torch._core.options import CallOptions, WeightChecks
 from seqsync.torch._core.structure import map_tensors, tensors_of
 from seqsync.torch._internals import compat, tree
-from seqsync.torch._models import wrap
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.call import outputs
 from seqsync.torch._models.explain.record import RecordedCall, StepRecord
-from seqsync.torch._models.layers import fast_paths
 from seqsync.torch._sharded.call import OUTPUT, running, source_line
 from seqsync.torch._sharded.interop import grids, xformers
 from seqsync.torch._sharded.kernels import python_functions
@@ -31,7 +29,7 @@ from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import Sharded, local_template
 from seqsync.torch._sharded.unseen_writes import UnseenWrites, is_saved_result
 from seqsync.torch._single import alone, backward, copies, decision, model_code, operands
-from seqsync.torch._single.decision import Choice, Model
+from seqsync.torch._single.decision import CallDecision, Model
 from seqsync.torch._single.orders import order, publish
 from seqsync.torch._single.process import has_number, process, register
 
@@ -93,7 +91,7 @@ class OrderedCall(RecordedCall):
 def run(
     model: Model,
     module: nn.Module,
-    found: Choice,
+    found: CallDecision,
     most_whole_tokens: int,
     inputs: Inputs,
     forward: Callable[[], Any],
@@ -111,7 +109,8 @@ def run(
         call.most_whole_tokens = most_whole_tokens
         call.record_in(model.record)
         try:
-            with model_code.inside(call), _as_in_one_process(module), _splitting_grids(found):
+            model_code.find_forwards(call, module)
+            with model_code.inside(call), _splitting_grids(found):
                 result = forward()
             tensors = list(tensors_of(inputs).values())
             returned = list(tensors_of(result).values())
@@ -154,20 +153,7 @@ def _is_saved(x: Tensor, returned: list[Tensor]) -> bool:
     return any(is_saved_result(local_template(y)) for y in alike)
 
 
-@contextlib.contextmanager
-def _as_in_one_process(module: nn.Module) -> Iterator[None]:
-    """A function mode turns the fast paths of PyTorch's layers off, which have other values."""
-    with contextlib.ExitStack() as stack:
-        for layer in filter(fast_paths.may_take_fast_path, fast_paths.layers_of(module)):
-            if "forward" not in vars(layer):
-                stack.callback(vars(layer).pop, "forward")
-                wrap.follow_class(layer)
-            forward = wrap.wrapped(layer, fast_paths.as_in_one_process)
-            stack.enter_context(patched(layer, "forward", forward))
-        yield
-
-
-def _splitting_grids(found: Choice) -> contextlib.AbstractContextManager[None]:
+def _splitting_grids(found: CallDecision) -> contextlib.AbstractContextManager[None]:
     def meshgrid(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         whole = original(*args, **kwargs)
         return whole if running.is_agreed else grids.split(whole, functools.partial(order, _rows))

@@ -63,6 +63,14 @@ def on_gpu(tensors: Iterable[Tensor], device: torch.device) -> Tensor:
     return _hash((x if x.device == device else x.to(device) for x in blocks), device)
 
 
+def fingerprint(x: Tensor) -> list[Tensor]:
+    """Returns about a thousandth as many bytes as the packed `x` has, which stand for its values.
+
+    It takes a quarter of the launches of `on_gpu`, and the caller can compare many at once.
+    """
+    return list(_condensed(_condensed(iter(as_bytes(x).split(_BLOCK)))))
+
+
 def _hash(pieces: Iterator[Tensor], device: torch.device) -> Tensor:
     first = []
     size = 0

@@ -115,6 +115,8 @@ def _fits_bloom(call: SplitCall, module: BloomAttention, valid: Tensor, options:
         return False
     if call.has_hooks and _is_hooked_on_any_rank(call, dropout):  # it sees the attention weights
         return False
+    if call.is_ordered and hooks_of(dropout):
+        return False
     bias = full_tensor(options.get("alibi"))
     if bias is None or bias.requires_grad:
         return False
@@ -202,10 +204,16 @@ def _attend(
     call: SplitCall, keys: Keys, q: Tensor, k: Tensor, v: Tensor, **options: Any
 ) -> Tensor | None:
     """Runs planned attention, and tells `explain` that the module itself stores its weights."""
+
+    def planned() -> Tensor | None:
+        if Sharded.leader:
+            return Sharded.leader.attend((q, k, v), keys, False, False, options)
+        return attend(call, q, k, v, keys, **options)
+
     return observe(
         "attention",
         (q, k, v),
-        lambda: attend(call, q, k, v, keys, **options),
+        planned,
         lambda _: attention_memory.of_eager(q, k, v, options["dropout"], upcasts=True),
     )
 

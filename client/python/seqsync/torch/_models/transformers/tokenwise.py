@@ -47,14 +47,14 @@ _ACTIVATIONS = nn.functional.silu, nn.functional.gelu, nn.functional.relu
 _LLAMA_METHODS = "LlamaMLP.forward", "LlamaRMSNorm.forward"
 
 
-def _is_experts(forward: object) -> bool:
+def is_experts(forward: object) -> bool:
     """Returns whether a forward method has the interface of `use_experts_implementation`."""
     return sources.home(forward) == "transformers.integrations.moe"
 
 
 def _is_tokenwise(forward: object) -> bool:
     """Returns whether the source of a forward method is known to treat each token alone."""
-    if _is_experts(forward):
+    if is_experts(forward):
         return True
     return any(sources.is_copy(forward, "llama", name) for name in _LLAMA_METHODS)
 
@@ -97,7 +97,7 @@ def _has_whole_tokens(x: SplitTensor, others: list[Tensor]) -> bool:
     return all(isinstance(y, Tensor) and y.shape[:-1] == x.shape[:-1] for y in others)
 
 
-def _can_run_locally(call: SplitCall, module: nn.Module) -> bool:
+def can_run_locally(call: SplitCall, module: nn.Module) -> bool:
     """Returns whether nothing in `module` needs whole tensors or whole gradients."""
     if is_bypassed() or compat.has_global_hooks() or call.hooked:
         return False
@@ -111,20 +111,27 @@ def _can_run_locally(call: SplitCall, module: nn.Module) -> bool:
 def _on_parts(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
     """Runs `module` on the local shards of its inputs, if it can."""
     call = running.call
-    if call is None or not args:
+    if not (call and args and is_split(args[0]) and can_run_locally(call, module)):
         return (yield args, kwargs)
+    return (yield from on_shards(module, args, kwargs))
+
+
+def on_shards(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Wrapping:
+    """Does the same for a module that `can_run_locally`, if the layout of its inputs allows it."""
+    call = running.call
+    assert call
     x = args[0]
     if not is_split(x) or not is_split(current(x)):
         return (yield args, kwargs)
     routing = [*args[1:], *kwargs.values()]  # for experts: each token's choices and their weights
-    if not _has_whole_tokens(x, routing) or not _can_run_locally(call, module):
+    if not _has_whole_tokens(x, routing):
         return (yield args, kwargs)
 
     if log := operand_log.current():  # which sees no operator on plain shards
         log.add(type(module).__name__, module.parameters())
     x.is_used |= torch.is_grad_enabled()
     # Experts need a token to stay in the autograd graph.
-    adds_token = _is_experts(type(module).forward) and not x.local.numel()
+    adds_token = is_experts(type(module).forward) and not x.local.numel()
     local_args = tuple(_local_input(call, y, x, adds_token) for y in args)
     local_kwargs = {name: _local_input(call, y, x, adds_token) for name, y in kwargs.items()}
     try:
