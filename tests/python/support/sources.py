@@ -59,7 +59,7 @@ FOREIGN = {
     "compare.probe.recorder": "_exit",
     "_waits": "_replace",
     "_launching.keeper": "_exit",
-    "torch._single": "_replace",
+    "torch._single": "_current_frames _replace",
     "compare.probe.__init__": "_exit",
     "integrations.split.single": "_exit",
 }

@@ -15,6 +15,7 @@ Each of these files imports only those above it. Start reading at calls.py and o
     messages.py         sends one message to the helpers
     helper.py           obeys the messages, in a helper
     libraries.py        lets the helpers import a library's kernel
+    signals.py          frees the script for its handler of a signal, if a helper hangs
     backward.py         lets the script's backward pass lead those of the helpers
     operands.py         moves plain tensors into an order and out of it, with their gradients
     arguments.py        pickles the arguments of an order

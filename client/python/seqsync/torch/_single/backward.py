@@ -31,7 +31,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.logits import head_chunks, trace
 from seqsync.torch._sharded.rules import halos
-from seqsync.torch._single import helper, messages, patches, settings
+from seqsync.torch._single import helper, messages, patches, settings, signals
 from seqsync.torch._single.process import Box, is_shared, lock, number_of, process, register
 from seqsync.torch._transport import group
 
@@ -239,7 +239,7 @@ def active() -> Iterator[None]:
     hold = Hold(lambda: [session])
     try:
         hold.acquire()
-        with settings.sharing_cores():
+        with settings.sharing_cores(), signals.watching():
             yield
     finally:
         hold.release()

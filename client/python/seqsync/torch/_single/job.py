@@ -24,7 +24,7 @@ from seqsync.errors import Error, warn
 from seqsync.torch._core import jobs
 from seqsync.torch._core.context import Context
 from seqsync.torch._core.out_of_memory import is_out_of_memory
-from seqsync.torch._single import copies, helper, leader, messages, settings
+from seqsync.torch._single import copies, helper, leader, messages, settings, signals
 from seqsync.torch._single.messages import Latest
 from seqsync.torch._single.orders import order
 from seqsync.torch._single.process import lock, process
@@ -203,7 +203,9 @@ def _open(run: ScriptRun) -> None:
 
 def _hang() -> str | None:
     failure = communicator.failure()
-    return messages.with_names(str(failure)) if failure and failure.code == "TIMEOUT" else None
+    if failure and failure.code == "TIMEOUT":
+        return messages.with_names(str(failure))
+    return signals.find_stall()
 
 
 @functools.cache

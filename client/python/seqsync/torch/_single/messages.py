@@ -14,11 +14,13 @@ import io
 import pickle
 import re
 import threading
+import traceback
 from collections.abc import Callable
 from typing import Any, NoReturn, TypeVar
 
 import torch
 
+from seqsync import _packages
 from seqsync.errors import Error, UnsupportedError
 from seqsync.torch._core.kernel_settings import KernelSettings
 from seqsync.torch._sharded.call import SplitCall, running
@@ -133,11 +135,17 @@ def give_up(error: BaseException) -> NoReturn:
     if not cause and isinstance(error, Error) and error.code in ("TIMEOUT", "WORKER_LOST"):
         cause = with_names(str(error))
     helpers.give_up(cause or f"a split call was ended by {type(error).__name__}")
-    if cause is None or not isinstance(error, Exception):
+    if cause is None or not isinstance(error, Exception) or _is_of_script(error):
         raise error
     if "OutOfMemoryError" in cause:  # The script may have a handler for that.
         raise torch.cuda.OutOfMemoryError(cause) from None
     raise Error(cause, getattr(error, "code", None) or "WORKER_LOST") from None
+
+
+def _is_of_script(error: Exception) -> bool:
+    """Returns True if the script's own code has raised it, such as its handler of a signal."""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    return _packages.package_of(str(frame.f_globals.get("__name__"))) not in ("seqsync", "torch")
 
 
 def with_names(text: str) -> str:

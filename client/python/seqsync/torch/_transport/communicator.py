@@ -394,6 +394,12 @@ def failure() -> Error | None:
     return next(filter(None, failures), None)
 
 
+def unfinished() -> list[tuple[int, int]]:
+    """Returns the positions of the devices that have collectives ahead of them."""
+    positions = (links.watch.position() for links in list(_open.values()) if links)
+    return list(filter(None, positions))
+
+
 def forget_all() -> None:
     """Follows `abort_all`, so that later jobs may have other processes as their ranks."""
     _inherited.extend(_open.values())

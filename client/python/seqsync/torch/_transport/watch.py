@@ -164,6 +164,10 @@ class Watch:
     def _is_idle(self) -> bool:
         return all(each.is_idle() for each in list(self._progress.values()))
 
+    def position(self) -> tuple[int, int] | None:
+        """Returns what changes as the device passes collectives, or None if all have ended."""
+        return None if self._is_idle() else (self.started, len(self._marks))
+
     def _drain(self, seconds: float) -> bool:
         """Whether all collectives end within `seconds`, or this watch is closed."""
         return self._wait_until(self._is_idle, seconds)
