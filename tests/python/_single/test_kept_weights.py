@@ -5,7 +5,7 @@ import re
 import mock_gpu
 import pytest
 
-from .running import FOUR_GPUS, GPUS, check, on
+from .running import FOUR_GPUS, GPUS, check, on, shortened
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +31,8 @@ SPLITS = {
 @pytest.mark.cases(in_ci=["2-gpus"])
 @on(GPUS, FOUR_GPUS)
 def test_a_weight_is_sent_again_only_after_a_change(place, machine):
-    cases = check(place, machine, "weights.py", SPLITS, **mock_gpu.settings(link=1e8))
+    variables = mock_gpu.settings(link=1e9) | shortened(machine)
+    cases = check(place, machine, "weights.py", SPLITS, **variables)
     assert {name: cases[name].notes("sent") for name in SENT} == SENT
     (error,) = cases["lost_helper"].notes("error")
     assert re.match("Error: the helper on GPU [1-3] was ended by SIGKILL", error)

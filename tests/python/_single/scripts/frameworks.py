@@ -105,7 +105,7 @@ def wan():
 
     sizes = dict(in_channels=4, out_channels=4, text_dim=8, freq_dim=8, ffn_dim=16, num_layers=2)
     return diffusers.WanTransformer3DModel(
-        num_attention_heads=2, attention_head_dim=12, patch_size=(1, 1, 1), **sizes
+        num_attention_heads=4, attention_head_dim=12, patch_size=(1, 1, 1), **sizes
     )
 
 

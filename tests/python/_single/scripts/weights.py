@@ -11,7 +11,7 @@ from common import DEVICE, clip, gradients, note
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-WIDTH = 160
+WIDTH = 512  # A smaller weight is sent faster than it is hashed.
 WEIGHT_BYTES = 4 * WIDTH * WIDTH
 
 
@@ -50,8 +50,8 @@ def steps(model, *changes, before_backward=lambda: None):
     """Trains once, and again after each change."""
     results = {}
     for index, change in enumerate([lambda: None, *changes]):
-        change()
         model.zero_grad()
+        change()
         with counting_weights():
             y = model(clip())
             before_backward()
@@ -124,6 +124,7 @@ def lost_helper():
             loss = model(clip()).sum()
             with common.noting_error():
                 loss.backward()
+        model.zero_grad()
 
     return steps(model, lose)
 
