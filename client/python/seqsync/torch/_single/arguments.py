@@ -41,7 +41,10 @@ from seqsync.torch._single.process import (
 from seqsync.torch._transport.parts import is_dense, is_wrapper
 
 # A helper has the same functions and classes of these.
-_BASIC = {*"seqsync torch numpy builtins collections copyreg enum functools _functools".split()}
+_BASIC = {
+    *"seqsync torch numpy builtins collections copyreg enum functools _functools".split(),
+    "types",
+}
 
 
 class OrderPickler(messages.NumberPickler):

@@ -174,10 +174,20 @@ def is_long_call(run: ScriptRun, module: nn.Module, vae_method: str, inputs: Inp
     if vae_method:
         return clips.clip_in(inputs) is not None and not any(x.is_meta for x in tensors)
     own = {name: x for name, x in inputs.items() if not is_cache(name, x)}
+    if _is_decoding(inputs, own):
+        return False
     is_long = has_long_input if _most_whole_tokens(run) < PROMPT_TOKENS else is_longer_than_prompt
     if not is_long(own) or any(x.is_meta for x in tensors) or _is_traced():
         return False
     return not parts.is_part_of_frozen_model(module) or trains(module, inputs)
+
+
+def _is_decoding(inputs: Inputs, own: Inputs) -> bool:
+    """Returns True for a step of one token after a cache, although it may get long audio too."""
+    if torch.is_grad_enabled() or len(own) == len(inputs):
+        return False
+    first = next((x for x in own.values() if isinstance(x, Tensor)), None)
+    return first is not None and first.shape[1:] == (1,) and not first.is_floating_point()
 
 
 def _is_traced() -> bool:

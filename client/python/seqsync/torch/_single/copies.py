@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running
-from seqsync.torch._single.process import is_shared, objects, process, register
+from seqsync.torch._single.process import freed, is_shared, number_of, objects, process, register
 from seqsync.torch._transport import hashes
 from seqsync.torch._transport.parts import is_dense
 
@@ -136,6 +136,8 @@ class OperandCopy:
             self.hash = None
             self._uncount()
             del Kept.copies[self]
+            if is_shared(self):  # An old graph may hold this object for long.
+                freed.append(number_of(self))
         views = _views.get(storage, {}) if (storage := self._storage()) is not None else {}
         for key in [key for key, copy in views.items() if copy is self]:
             del views[key]

@@ -64,6 +64,11 @@ class _Recorder(TorchFunctionMode):
             raise UnsendableError(f"its functions call {func}, which is no operator of PyTorch")
         if path == "Tensor.device.__get__":
             return self._device
+        if func.__name__ == "to" and torch.device in map(type, (*args, *kwargs.values())):
+            args = tuple(x for x in args if not isinstance(x, torch.device))
+            kwargs = {name: x for name, x in kwargs.items() if name != "device"}
+            if len(args) + len(kwargs) == 1:
+                return args[0]
         result = _on_meta(func, args, kwargs)
         if path.endswith("__get__") and not isinstance(result, Tensor):
             return result
@@ -96,7 +101,10 @@ def _on_meta(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     args, kwargs = each_tensor((args, kwargs), _blank)
     if func.__name__ == "__getitem__":  # PyTorch would read the value of a scalar index.
         args = args[0], each_tensor(args[1], lambda x: x if x.ndim else 0)
-    result = func(*args, **kwargs)
+    try:
+        result = func(*args, **kwargs)
+    except RuntimeError as error:
+        raise UnsendableError(f"its functions cannot be recorded ({error})") from None
     return _blank(result) if isinstance(result, Tensor) else result
 
 

@@ -108,6 +108,7 @@ def _prepare(run: ScriptRun) -> None:
         memories = _ask_for_memory(run)
     if SharedJob.planner is None:
         _open(run)
+        memories = _ask_for_memory(run)  # NCCL has taken some.
     # The script's activations cannot need more than its free memory, and a helper has no others.
     copies.Kept.room = copies.Kept.used + min(x.free for x in memories) - _memory().free
 
