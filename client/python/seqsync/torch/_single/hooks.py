@@ -23,10 +23,11 @@ from seqsync.torch._sharded.offloading import backward_hooks
 from seqsync.torch._sharded.offloading.backward_hooks import Gradients, NodeHook
 from seqsync.torch._sharded.operators import Op, each_tensor
 from seqsync.torch._sharded.rules import gradients
-from seqsync.torch._sharded.tensor import Sharded
+from seqsync.torch._sharded.tensor import Sharded, entries
 from seqsync.torch._single import alone, backward, helper, messages
 from seqsync.torch._single.orders import order, publish
 from seqsync.torch._single.process import Box, has_number, lock, process, register
+from seqsync.torch._transport.group import register_hook
 
 _PRUNE_EVERY = 4096
 
@@ -69,7 +70,9 @@ class _Removable:
         self.remove()
 
 
-def add_hook(x: Sharded, hook: gradients.Hook) -> _Removable:
+def add_hook(x: Sharded, hook: gradients.Hook) -> object:
+    if x.head and gradients.is_hook_of_fabric(hook) and (trained := entries(x)):
+        return register_hook(trained[0], hook)  # which leaves the logits deferred
     box = order(_add_hook, x, is_operator=False)
     box.value = hook
     return _Removable(box)
@@ -114,8 +117,8 @@ def guard_node(node: Any) -> Any:
         return node
     if node is not None and backward.OF_SHARD not in node.metadata:
         node.metadata[backward.OF_SHARD] = True
-        for register_hook in node.register_prehook, node.register_hook:
-            handle = register_hook(_without_gradients)
+        for add in node.register_prehook, node.register_hook:
+            handle = add(_without_gradients)
             handle.remove()  # The node keeps the table, which later hooks share.
             _tables_of_hooks.append(handle.hooks_dict_ref)
         if len(_tables_of_hooks) % _PRUNE_EVERY == 0:

@@ -129,7 +129,7 @@ def run(
         call.line = source_line()
     model.record.add_split(module, call)
     if measurement:
-        measurement.deferred_head = call.deferred_head
+        measurement.deferred_head = measurement.largest_head()  # A whole call is not repeated.
         call.footprint = model.record.add_activations(measurement, results)
     allocated = allocator_bytes(process.device, "allocated") - allocated
     decision.learn(model, found, call, allocated, operands.Sent.nbytes - sent)

@@ -175,6 +175,10 @@ class Measurement:
         loss.elements += elements
         loss.largest = max(loss.largest, elements)
 
+    def largest_head(self) -> tuple[int, int] | None:
+        """Returns the shape of a head that was deferred, even if a hook has computed it since."""
+        return max(((x.classes, x.width) for x in self._losses.values()), default=None)
+
     @contextlib.contextmanager
     def checkpointed(self) -> Iterator[None]:
         """Surrounds code whose activations the backward pass will compute again."""

@@ -108,7 +108,13 @@ def _end_operator(
         for x in (*operands, *results):
             _record(measurement, x, cause)
     takes_logits = any(x.template is not None for x in split_operands)
-    if split is not None and split.head and entries(split) and not takes_logits:
+    # Without gradients, a whole call defers its logits too, except under `single`.
+    if (
+        split is not None
+        and split.head
+        and not takes_logits
+        and (entries(split) or split.call.is_ordered)
+    ):
         copy = split.head.weights[0]
         is_cast = any(x.shape == copy.shape and x.dtype != copy.dtype for x in operands)
         measurement.record_logits(split.numel(), split.head.weights, is_cast)

@@ -21,6 +21,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._sharded.kernels.row_losses import UncomputedLogits
 from seqsync.torch._sharded.logits import head_chunks
 from seqsync.torch._sharded.logits.formula import Formula, side_by_side
+from seqsync.torch._sharded.rules.gradients import is_hook_of_fabric
 from seqsync.torch._split.outputs.logits import reductions, rules
 from seqsync.torch._split.outputs.logits.tensor import (
     LARGE_BYTES,
@@ -34,8 +35,6 @@ from seqsync.torch._split.outputs.methods import READ_MEMORY, RUN_BACKWARD, name
 
 _CHANGE_HISTORY = "requires_grad_ detach_ requires_grad=".split()
 _SMALL_EXTRACT = 8  # so many of them have no more elements than the head's weight
-# Fabric's hook only checks who has started the backward pass, and does not read the gradient.
-_FABRIC = "lightning.fabric.wrappers", "lightning_fabric.wrappers"
 
 
 def defer(formula: Formula, operands: Sequence[Tensor]) -> Tensor:
@@ -219,13 +218,11 @@ def _run_method(
             handles += [first.register_hook(*rest, **kwargs) for first in operands[:1]]
         if handles:
             return handles[0]
-    if name == "retain_grad" or (name == "register_hook" and not _is_of_fabric(*rest, **kwargs)):
+    if name == "retain_grad" or (
+        name == "register_hook" and not is_hook_of_fabric(*rest, **kwargs)
+    ):
         x.observe(name)
     return NotImplemented
-
-
-def _is_of_fabric(hook: object) -> bool:
-    return getattr(getattr(hook, "func", None), "__module__", None) in _FABRIC
 
 
 def _run_whole(operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
