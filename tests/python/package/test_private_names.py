@@ -44,7 +44,7 @@ NOT_OF_PYTORCH = {
     *("_gradient_checkpointing_func", "_preprocess_mask_arguments"),  # of transformers
     *("_model_registry", "_tracking_service"),  # of MLflow
     "_handler",  # of loguru
-    "_Environ",  # of Python
+    *("_Environ", "_getframe"),  # of Python
     "_seqsync_fsdp1",
     *(part for name in SOURCES for part in name.split(".")),
 }

@@ -294,6 +294,7 @@ DDP_BROADCASTS = Feature(
 SINGLE = Feature(
     "SEQSYNC_SPLIT=single",
     {
+        "torch._C": "_VariableFunctions _fft _len_torch_function_stack _linalg _special",
         "torch.Tensor": "_make_subclass",
         "torch.UntypedStorage": "_new_with_weak_ptr",
         "torch.nn.Module": "_apply",
@@ -303,8 +304,8 @@ SINGLE = Feature(
         "torch.utils.checkpoint": "_StopRecomputationError",
     },
     attributes={
-        "torch.utils.checkpoint._CheckpointFrame": "weak_holders early_stop",
-        "torch._library.custom_ops.CustomOpDef": "_init_fn",
+        "torch.utils.checkpoint": "weak_holders early_stop",
+        "torch._library.custom_ops": "_init_fn",
     },
 )
 
@@ -408,7 +409,8 @@ MATCHED = {
     "torch._compile": "__dynamo_disable",
     "torch._dynamo.decorators": "_dynamo_dynamic_indices",
     "torch._dynamo.eval_frame": """
-        _orig_mod _torchdynamo_disable_recursive _torchdynamo_orig_backend""",
+        _orig_mod _torchdynamo_disable_recursive _torchdynamo_orig_backend
+        _torchdynamo_orig_callable""",
     "torch._dynamo.variables.builder": "_dynamo_propagated_dynamic_indices",
     "torch._dynamo.variables.higher_order_ops": "_checkpoint_context_fn",
     "torch._dynamo.variables.ctx_manager": """
@@ -431,8 +433,10 @@ MATCHED = {
         _reduce_scatter_comm""",
     "torch.distributed.fsdp._fully_shard._fsdp_param": "unsharded_accumulated_grad",
     "torch.distributed.fsdp._fully_shard._fsdp_collectives": "gradient_divide_factor",
-    "torch.nn.attention": "_is_sdp_priority_order_active",
-    "torch.nn.attention.flex_attention": "_flex_attention_hop_wrapper",
+    "torch.nn.attention": """
+        _get_sdp_priority_order _is_sdp_priority_order_active _set_sdp_priority_order""",
+    "torch.nn.attention.flex_attention": """
+        _flex_attention_hop_wrapper _validate_block_mask_shape _warn_once""",
     "torch.nn.modules._functions": "BackwardHookFunction",
     "torch.nn.modules.module": "_has_any_global_hook",
     "torch.nn.parallel.distributed": """

@@ -276,6 +276,6 @@ def _log(model: Model, route: str, cause: str, found: CallDecision | None) -> No
     if os.environ.get("SEQSYNC_LOG") == "debug":
         text = f"seqsync: {model.name} {route}, since {cause}"
         if found and found.memory:
-            need, allowed = map(format_size, found.memory)
+            need, allowed = (format_size(int(x)) for x in found.memory)
             text += f"; predicted whole: {need}, allowed: {allowed}"
         print(text, file=sys.stderr, flush=True)

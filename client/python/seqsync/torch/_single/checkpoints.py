@@ -25,7 +25,7 @@ from seqsync.torch._sharded.offloading import marks
 from seqsync.torch._sharded.operators import each_tensor, tensors_in
 from seqsync.torch._sharded.reporting.activations import measuring
 from seqsync.torch._sharded.semantics import views
-from seqsync.torch._sharded.tensor import Sharded, to_local
+from seqsync.torch._sharded.tensor import Sharded, current, to_local
 from seqsync.torch._single import alone, backward, helper, messages, model_code
 from seqsync.torch._single.messages import Latest, thread
 from seqsync.torch._single.orders import order
@@ -38,7 +38,7 @@ class _Shared:
     """Holds a rank's side of one checkpoint. All ranks make it in an order."""
 
     def __init__(self, inputs: list[Sharded], holds_inputs: bool) -> None:
-        self.inputs, self.input_specs = unwrap(inputs)
+        self.inputs, self.input_specs = _unwrap(inputs)
         self.outputs: list[Any] = []
         self.output_specs: list[Any] | None = None
         self.call = running.call
@@ -67,7 +67,7 @@ class _Shared:
 
     def end_run(self, has_ended_early: bool) -> None:
         error = compat.StopRecomputation() if has_ended_early else None
-        self.surroundings.__exit__(error and type(error), error, None)
+        self.surroundings.__exit__(type(error) if error else None, error, None)
 
     def wrap_inputs(self) -> list[Sharded]:
         if self.call:
@@ -134,6 +134,11 @@ class _WithHistory(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[None, None]:
         return None, None
+
+
+def _unwrap(tensors: Sequence[Sharded]) -> tuple[list[Any], list[Any]]:
+    """Computes the deferred ones first, which would have no shard to save."""
+    return unwrap(list(map(current, tensors)))
 
 
 def _sharded_in(values: Sequence[Any]) -> list[int]:
@@ -322,7 +327,7 @@ def _whole(x: Tensor) -> Tensor:
 def _unwrap_outputs(shared: _Shared, outputs: list[Any]) -> None:
     """A recomputation returns the layouts of the first run, which the gradients have."""
     if shared.output_specs is None:
-        _, shared.output_specs = unwrap(outputs)
+        _, shared.output_specs = _unwrap(outputs)
     pairs = zip(outputs, shared.output_specs, strict=True)
     shared.outputs = [to_local(x, spec.axes, spec.placement) for x, spec in pairs]
 
@@ -357,7 +362,8 @@ class _Repeated(torch.autograd.Function):
         pairs += [x for x in zip(shared.outputs, grads[1:], strict=True) if x[0].requires_grad]
         shared.inputs = shared.outputs = []
         if pairs:
-            torch.autograd.backward(*zip(*pairs, strict=True))
+            roots, root_grads = zip(*pairs, strict=True)
+            torch.autograd.backward(roots, root_grads)
         return None, None, *(x.grad for x in inputs)
 
 

@@ -49,7 +49,7 @@ def run(
 
 
 def _kernel(
-    with_rule: WithRule, kernel: Any, rule: object, args: Any, kwargs: Kwargs, states: list[bytes]
+    with_rule: WithRule, kernel: Any, rule: Any, args: Any, kwargs: Kwargs, states: list[bytes]
 ) -> Any:
     function = (
         with_rule(kernel, rule) if with_rule is as_registered else _made(with_rule, kernel, rule)
@@ -67,5 +67,6 @@ def as_registered(kernel: Any, pattern: str | None) -> Callable[..., Any]:
     """Is the `WithRule` of an autograd function or an operator, whose rule is in a table."""
     if pattern is not None and custom.given.get(kernel) != pattern:
         custom.register(kernel, pattern)
-    function: Callable[..., Any] = kernel.apply if isinstance(kernel, type) else kernel
+    is_class = isinstance(kernel, type)
+    function: Callable[..., Any] = kernel.apply if is_class else kernel
     return function

@@ -195,7 +195,7 @@ def _is_view(entry: dispatch.KnownOperator) -> bool:
 
 
 def _names_other_gpu(args: Sequence[Any], kwargs: Kwargs) -> bool:
-    device = kwargs.get("device", args[0] if args else None)
+    device: Any = kwargs.get("device", args[0] if args else None)
     if type(device) not in (str, int):
         return False
     device = torch.device(device)
@@ -210,7 +210,7 @@ def _draws(name: str, args: Sequence[Any], kwargs: Kwargs) -> bool:
 
 @functools.cache
 def _may_draw(name: str) -> bool:
-    packet = getattr(torch.ops.aten, name, None)
+    packet: Any = getattr(torch.ops.aten, name, None)
     overloads = (
         [getattr(packet, x) for x in packet.overloads()] if compat.is_operator(packet) else []
     )

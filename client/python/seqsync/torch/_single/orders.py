@@ -70,7 +70,7 @@ def order(
         try:
             messages.send(MessageKind.ORDER, data, saving, offloads, reads_kernels)
             process.orders += 1
-            result = messages.on_all_ranks(running.call, _run, function, arguments, transfers)
+            result: T = messages.on_all_ranks(running.call, _run, function, arguments, transfers)
             is_outside_passes = not (running.call or backward.thread.present)
             if is_outside_passes and Tensor in map(type, tensors_in([result], [])):
                 backward.wait_for_gpu()  # A helper's death would leave wrong values in it.

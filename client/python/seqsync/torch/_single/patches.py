@@ -108,7 +108,8 @@ def _callees(func: FunctionType) -> list[tuple[Mapping[str, Any], str]]:
                 value = namespace.get(name)
                 if callable(value) and not isinstance(value, type) and name.islower():
                     found[id(namespace), name] = namespace
-                is_sibling = type(value) is FunctionType and value.__globals__ is func.__globals__
-                if is_sibling and value not in pending:
+                if type(value) is not FunctionType or value in pending:
+                    continue
+                if value.__globals__ is func.__globals__:
                     pending.append(value)
     return [(namespace, name) for (_, name), namespace in found.items()]
