@@ -100,7 +100,10 @@ def test_liger_and_quantized_layers(place, machine):
 
 @pytest.mark.prerelease
 @on(CPUS, THREE_CPUS)
-def test_padding_packing_and_windows_in_transformers(place, machine):
+def test_padding_packing_windows_and_experts_in_transformers(place, machine):
     expected = each("qwen2_sdpa qwen2_flash_attention_2 qwen2_flex_attention gpt2_sdpa bert")
-    cases = check_split(place, machine, expected | each("tiled_loss"))
+    expected |= each(
+        "gemma2_flash_attention_2 mixtral_sdpa gpt_oss_flash_attention_3 bloom_eager tiled_loss"
+    )
+    cases = check_split(place, machine, expected)
     assert cases["tiled_loss"].notes("is deferred") == [True, True]

@@ -529,7 +529,12 @@ def moved_and_back(net):
 def copy_of(net):
     """Returns a frozen copy, without the loss that the last call has left in the model."""
     vars(net).pop("balance", None)
-    return copy.deepcopy(net).requires_grad_(False)
+    copied = copy.deepcopy(net).requires_grad_(False)
+    # Removing a parametrization changes the layer's class, which the copy must therefore not share.
+    for layer in filter(parametrize.is_parametrized, copied.modules()):
+        kind = type(layer)
+        layer.__class__ = type(kind.__name__, kind.__bases__, dict(vars(kind)))
+    return copied
 
 
 OF_STRUCTURE = (
