@@ -48,6 +48,7 @@ _POLL_SECONDS = 0.0001
 # The script's nodes at the border of the common graph, each with the box of a helper's own end
 entries: weakref.WeakKeyDictionary[Any, Box] = weakref.WeakKeyDictionary()
 exits: weakref.WeakKeyDictionary[Any, Box] = weakref.WeakKeyDictionary()
+checkpoints: weakref.WeakSet[Any] = weakref.WeakSet()  # which may send orders, even without an exit
 before_pass: list[Callable[[], None]] = []  # in the script, before the helpers join a pass
 after_pass: list[Callable[[], None]] = []  # likewise, once its GPU has finished a pass
 
@@ -178,7 +179,7 @@ def run_engine(
     """Takes the place of the function in which each of the script's passes begins."""
     run = functools.partial(engine, roots, grads, retains_graph, creates_graph, inputs, *args)
     PassCounts.of_script += 1
-    if running.is_agreed or not exits:
+    if running.is_agreed or not (exits or checkpoints):
         return run(**kwargs)
     if any(OF_SHARD in x.node.metadata for x in (*roots, *inputs) if not isinstance(x, Tensor)):
         raise UnsupportedError(

@@ -53,6 +53,7 @@ class _Shared:
         if self._held:
             self.inputs = []
         register(self)
+        backward.checkpoints.add(self)
 
     def begin_first_run(self) -> None:
         if process.context.runtime.keeps_attention:
