@@ -33,7 +33,7 @@ def register_rule(function: T, rule: str | Callable[..., Any], *, in_place: bool
             - `"checkpoint"` declares an autograd function that only stores its other arguments,
               calls the first with them in both passes, and returns its results. It then gets plain
               shards. Nothing checks this: any other use of them sees one rank's tokens.
-            - Under `SEQSYNC_SPLIT=single`, a pattern splits only a function of an installed package.
+            - Under `SEQSYNC_SPLIT=single`, a pattern splits only functions of installed packages.
         in_place: If True, `function` is a module that treats each token alone, and whose `forward`
             from now on gets this rank's tokens. It may exchange them with other ranks, as under
             expert parallelism; call this before `parallelize` then. In its pattern, `...` stands
