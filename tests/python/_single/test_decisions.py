@@ -57,12 +57,12 @@ def test_accumulated_gradients_stay_on_the_gpu(place, machine):
 
 @on(CPUS, GPUS, FOUR_GPUS)
 def test_the_limit_and_the_report(place, machine):
-    # The first call is measured, and the second is short.
-    expected = {"variables": (3, "SEQSYNC_TILE_TOKENS has no effect")}
+    # Two of the four clips have over 1,040 tokens.
+    expected = {"variables": (2, "SEQSYNC_TILE_TOKENS has no effect")}
     check(place, machine, "loops.py", expected, SEQSYNC_SPLIT_ABOVE=1040, SEQSYNC_TILE_TOKENS=100)
     output = run(place, machine, "loops.py", "variables", SEQSYNC_EXPLAIN=1).output
     assert output.count("seqsync: the first training step of Denoiser") == 1
-    assert "blocks" in output and "scaled_dot_product_attention" in output, output
+    assert "100.0% of the FLOPs were split" in output, output
 
 
 @on(CPUS, GPUS, FOUR_GPUS)

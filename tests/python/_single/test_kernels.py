@@ -40,7 +40,7 @@ def check_split(place, machine, expected, gathers=None, has_libraries=False):
 
     found = {name: set().union(*case.notes("gathers")) for name, case in cases.items()}
     assert {name: x for name, x in found.items() if x} == (gathers or {})
-    whole = {name: case.notes("whole FLOPs") for name, case in cases.items()}
+    whole = {name: case.notes("whole FLOPs") for name, case in cases.items() if not found[name]}
     assert all(x and not any(x) for x in whole.values()), whole
     return cases
 
@@ -105,5 +105,6 @@ def test_padding_packing_windows_and_experts_in_transformers(place, machine):
     expected |= each(
         "gemma2_flash_attention_2 mixtral_sdpa gpt_oss_flash_attention_3 bloom_eager tiled_loss"
     )
-    cases = check_split(place, machine, expected)
+    # BLOOM's left-padded batch takes the exact route with all its scores, as the guide says.
+    cases = check_split(place, machine, expected, gathers={"bloom_eager": {"baddbmm"}})
     assert cases["tiled_loss"].notes("is deferred") == [True, True]

@@ -114,9 +114,9 @@ def warn_of_small_tensors():
 
 
 def _layouts():
-    """Returns a hash that changes with each sharded result."""
+    """Returns what changes with each sharded result. New helpers begin a new hash."""
     module = sys.modules.get("seqsync.torch._single.process")
-    return module.process.layouts if module else 0
+    return (module.process.layouts, module.process.first_number) if module else (0, 0)
 
 
 def main(cases):

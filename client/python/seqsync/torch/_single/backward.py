@@ -73,6 +73,7 @@ class _Thread(threading.local):
 class PassCounts:
     of_script = 0
     begun = 0  # that all ranks have joined
+    whole_call = ""  # says why the latest long call has run whole
     activity = threading.RLock()  # is held during a split call or a pass
 
 
@@ -180,7 +181,8 @@ def run_engine(
     run = functools.partial(engine, roots, grads, retains_graph, creates_graph, inputs, *args)
     PassCounts.of_script += 1
     if running.is_agreed or not (exits or checkpoints):
-        return run(**kwargs)
+        with naming_whole_call():
+            return run(**kwargs)
     if any(OF_SHARD in x.node.metadata for x in (*roots, *inputs) if not isinstance(x, Tensor)):
         raise UnsupportedError(
             "the GradientEdge of a sharded tensor leads only to the script's shard; pass the tensor"
@@ -193,11 +195,23 @@ def run_engine(
         present = _Pass(*options, has_begun, targets, undo)
         with patched(thread, "present", present), patched(running, "call", None):
             try:
-                return run(**kwargs)
+                with naming_whole_call():
+                    return run(**kwargs)
             except BaseException as error:
                 if present.has_begun:
                     messages.give_up(error)
                 raise
+
+
+@contextlib.contextmanager
+def naming_whole_call() -> Iterator[None]:
+    """Adds to a lack of memory why the latest long call has run whole, if it has."""
+    try:
+        yield
+    except torch.cuda.OutOfMemoryError as error:
+        if PassCounts.whole_call not in str(error):
+            error.args = (f"{error}\nseqsync: {PassCounts.whole_call}",)
+        raise
 
 
 def begin() -> None:

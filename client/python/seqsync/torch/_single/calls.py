@@ -62,6 +62,7 @@ def look_at(built: list[nn.Module], run: ScriptRun) -> None:
     """Prepares for the calls of the models among the modules that the script has `built` lately."""
     if not _runs:
         private_names.SINGLE.check()
+        _patches.backward_engine.wrap(backward.run_engine)
         adapter.before_parallelize.add(_before_parallelize)
         process.device = torch.device("cuda:0" if run.has_gpus else "cpu")
     _runs[:] = [run]
@@ -248,6 +249,7 @@ def _on_route(
             stack.enter_context(_whole(model, cause, warns, found))
             yield None
             return
+        backward.PassCounts.whole_call = ""
         _log(model, "is split", found.reason.value, found)
         run.note_split(model.name, run.size())
         if compat.uses_compile() and any(map(compat.is_compiled, tree.modules(module))):
@@ -263,13 +265,10 @@ def _whole(
     _log(model, "runs whole", cause, found)
     if warns:
         warn(f"{model.name} runs unsplit, since {cause}", key=cause)
-    try:
-        with patched(_thread, "is_in_whole_call", True):
-            yield
-    except torch.cuda.OutOfMemoryError as error:
-        remedy = "" if warns else "; SEQSYNC_SPLIT_ABOVE=0 splits every call"
-        error.args = (f"{error}\nseqsync: {model.name} ran whole, since {cause}{remedy}",)
-        raise
+    remedy = "" if warns else "; SEQSYNC_SPLIT_ABOVE=0 splits every call"
+    backward.PassCounts.whole_call = f"{model.name} ran whole, since {cause}{remedy}"
+    with patched(_thread, "is_in_whole_call", True), backward.naming_whole_call():
+        yield
 
 
 def _log(model: Model, route: str, cause: str, found: CallDecision | None) -> None:

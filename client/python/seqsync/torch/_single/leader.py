@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync import _extensions, _patches
+from seqsync import _extensions
 from seqsync._patching import around, patched
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.attention.masks import Keys
@@ -57,7 +57,6 @@ def install() -> None:
     Sharded.on_function = staticmethod(operators.on_function)
     Sharded.on_operator = staticmethod(_on_operator)
     _extensions.run_on_plain_tensors = _on_native
-    _patches.backward_engine.wrap(backward.run_engine)
     backward.before_pass.append(copies.drop_changed)
     backward.before_pass.append(hooks.guard_node_hooks)
     backward.after_pass.append(copies.check_uses)
