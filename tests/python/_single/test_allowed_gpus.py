@@ -117,7 +117,7 @@ if gib and "single.serve" in "".join(sys.orig_argv):
 def test_a_full_gpu_is_left_out_and_a_lack_of_memory_ends_only_one_call(place, machine):
     (place.folder / "sitecustomize.py").write_text(OTHER_JOBS)
     place.environment["PYTHONPATH"] += f":{place.folder}"
-    settings = mock_gpu.settings(without_values=1, longest_index=250_000, memory_mib=16 << 10)
+    settings = mock_gpu.settings(without_values=1, longest_index=450_000, memory_mib=16 << 10)
     names = "short", "too_long_for_a_helper", "too_long_for_the_script"
     short, helper, script = run(place, machine, "sizes.py", *names, **settings).cases.values()
     assert short.warnings == ["helpers leave out GPU 1, since most of that memory is in use"]

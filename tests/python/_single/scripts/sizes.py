@@ -64,11 +64,12 @@ def too_long(tokens):
 
 
 def too_long_for_a_helper():
-    return too_long(200_000)
+    return too_long(400_000)
 
 
 def too_long_for_the_script():
     """It has filled most of its own GPU."""
+    torch.cuda.empty_cache()
     filling = torch.empty(
         torch.cuda.mem_get_info()[0] - (1 << 30), dtype=torch.uint8, device="cuda"
     )
