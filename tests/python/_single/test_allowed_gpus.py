@@ -35,7 +35,7 @@ def run_with_list(place, machine, body, given):
     place.environment.pop(gpus.VISIBLE, None)
     if given is not None:
         variables[gpus.VISIBLE] = given
-    body = f"import os, sys, time\nNAME = {gpus.VISIBLE!r}\n{body}"
+    body = f"import os, sys\nNAME = {gpus.VISIBLE!r}\n{body}"
     return finish(place.python(body, **variables))
 
 
@@ -80,9 +80,6 @@ def gpus_of_helpers():
     return sorted(x.environ()[NAME] for x in helpers)
 
 layer = nn.TransformerEncoderLayer(16, 2, 16, dropout=0, batch_first=True)
-deadline = time.monotonic() + 60
-while len(gpus_of_helpers()) < 2 and time.monotonic() < deadline:  # Their keepers start them.
-    time.sleep(0.05)
 print(*gpus_of_helpers())
 
 os.environ[NAME] = "2,3"

@@ -24,13 +24,16 @@ def kill_at_end(script: socket.socket, helper: subprocess.Popen[bytes]) -> None:
 
 
 def main() -> None:
-    if os.fork():
+    started, starting = os.pipe()
+    if os.fork():  # The script waits for this process, which ends once the helper runs.
+        os.close(starting)
+        os.read(started, 1)
         os._exit(0)
     script = socket.socket(fileno=0)
     with script.makefile("rb") as lines:
         command, descriptors = json.loads(lines.readline())
     helper = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=descriptors)
-    for descriptor in descriptors:
+    for descriptor in *descriptors, started, starting:
         os.close(descriptor)
     threading.Thread(target=kill_at_end, args=[script, helper], daemon=True).start()
     with contextlib.suppress(OSError):
