@@ -17,6 +17,9 @@ SENT = {
 }
 SPLITS = {
     "unchanged": 3,
+    "trained": 3,
+    "swapped_by_a_thread": 3,
+    "table": 1,
     "edited": 6,
     "edited_between_passes": 2,
     "edited_before_recomputation": 2,
@@ -34,6 +37,8 @@ def test_a_weight_is_sent_again_only_after_a_change(place, machine):
     variables = mock_gpu.settings(link=1e9) | shortened(machine)
     cases = check(place, machine, "weights.py", SPLITS, **variables)
     assert {name: cases[name].notes("sent") for name in SENT} == SENT
+    assert cases["trained"].notes("overlapped") == [0, 2, 2]
+    assert cases["table"].notes("whole tables") == [0]
     (error,) = cases["lost_helper"].notes("error")
     assert re.match("Error: the helper on GPU [1-3] was ended by SIGKILL", error)
     (error,) = cases["edited_by_a_thread"].notes("error")

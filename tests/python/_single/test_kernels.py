@@ -105,6 +105,5 @@ def test_padding_packing_windows_and_experts_in_transformers(place, machine):
     expected |= each(
         "gemma2_flash_attention_2 mixtral_sdpa gpt_oss_flash_attention_3 bloom_eager tiled_loss"
     )
-    # BLOOM's left-padded batch takes the exact route with all its scores, as the guide says.
-    cases = check_split(place, machine, expected, gathers={"bloom_eager": {"baddbmm"}})
+    cases = check_split(place, machine, expected)
     assert cases["tiled_loss"].notes("is deferred") == [True, True]

@@ -74,6 +74,8 @@ PASSES = {
     "grad_of_hidden_state": 1,
     "gradient_penalty": 1,
     "hessian_times_vector": 1,
+    "variables_of_the_thread": 1,
+    "transforms_of_a_hidden_state": 1,
     "tensor_hooks": 1,
     "module_hooks": 1,
     "output_that_the_model_uses": 1,

@@ -1,7 +1,9 @@
 """Backward passes of every kind: with checkpoints, hooks, dropout and second derivatives."""
 
+import contextvars
 import functools
 import random
+import threading
 
 import common
 import torch
@@ -183,6 +185,36 @@ def hessian_times_vector():
     grads = torch.autograd.grad(model(*inputs())[0].square().mean(), weights, create_graph=True)
     products = torch.autograd.grad(grads, weights, [randn(*x.shape) for x in weights])
     return dict(zip("ab", products, strict=True))
+
+
+def variables_of_the_thread():
+    """On a GPU, autograd's own thread runs the hooks, and does not see these values."""
+    model = Model("no attention")
+    local = threading.local()
+    local.gain = 2
+    variable = contextvars.ContextVar("gain", default=1)
+    variable.set(3)
+
+    def scale(grad):
+        return grad * getattr(local, "gain", 1) * variable.get()
+
+    model.first.weight.register_hook(scale)
+    model.blocks[1].up.register_forward_hook(lambda *x: x[2].register_hook(scale) and None)
+    model(*inputs())[0].square().mean().backward()
+    return gradients(model)
+
+
+def transforms_of_a_hidden_state():
+    model = Model("no attention")
+    seen = []
+    model.blocks[1].up.register_forward_hook(lambda *x: seen.append(x[2]))
+    model(*inputs())
+    (hidden,) = seen
+    slope = torch.func.grad(lambda x: x.sin().sum())(hidden)
+    slope.square().mean().backward()
+    stored = nn.Parameter(torch.zeros(0, device=DEVICE))
+    stored.data = hidden.detach()
+    return gradients(model) | {"slope": slope, "stored": stored}
 
 
 def tensor_hooks():

@@ -1,6 +1,8 @@
 """Frozen weights that helpers keep on their mock GPUs, and the ways to change them."""
 
 import contextlib
+import functools
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import common
@@ -62,6 +64,72 @@ def steps(model, *changes, before_backward=lambda: None):
 
 def unchanged():
     return steps(Model(has_checkpoints=True), lambda: None, lambda: None)
+
+
+def trained():
+    """The script notes the weights whose broadcasts need not wait for the latest product."""
+    model = Model(has_checkpoints=True).requires_grad_()
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+    results = {}
+    for step in range(3):
+        with mock_gpu.tracing() as trace:
+            model(clip()).square().mean().backward()
+        results |= {f"{name} {step}": x for name, x in gradients(model).items()}
+        optimizer.step()
+        optimizer.zero_grad()
+        note("overlapped", overlapped_weights(trace))
+    return results
+
+
+def overlapped_weights(trace):
+    count = 0
+    product = None
+    for launch in trace.launches:
+        if launch.name.endswith("addmm"):
+            product = launch
+        elif product and any(x.bytes == WEIGHT_BYTES for x in launch.calls):
+            count += launch.clock[product.stream] < product.clock[product.stream]
+    return count
+
+
+def run_on(pool, function):
+    pool.submit(function).result()
+
+
+def swapped_by_a_thread():
+    """Two trained blocks take turns in one storage, which another thread fills."""
+    model = Model().requires_grad_()
+    on_host = [block[0].weight.detach().cpu() for block in model.blocks]
+    storage = model.weight.data
+    results = {}
+    with ThreadPoolExecutor(1) as pool:
+        for block, values in zip(model.blocks, on_host, strict=True):
+            block[0].weight.data = storage
+            fill = functools.partial(storage.copy_, values)
+            block.register_forward_pre_hook(lambda *_, f=fill: run_on(pool, f))
+        for step in range(3):
+            results[str(step)] = model(clip())
+    return results
+
+
+def take_helpers_room():
+    if copies := sys.modules.get("seqsync.torch._single.copies"):
+        copies.Kept.room = 0
+
+
+def table():
+    """A helper without room for the table gets only its rows."""
+    model = Model(has_checkpoints=True)
+    model.register_forward_pre_hook(lambda *_: take_helpers_room())
+    x = torch.randn(1, WIDTH + 9, 8).to(DEVICE)  # A smaller table is sent whole.
+    angles = torch.randn(1, x.shape[1], 2 * WIDTH).to(DEVICE)
+    model.blocks[1][0].register_forward_hook(lambda _, __, y: y * angles[..., ::2])
+    with mock_gpu.tracing() as trace:
+        y = model(x)
+        y.square().mean().backward()
+    calls = [x for launch in trace.launches for x in launch.calls]
+    note("whole tables", sum(x.bytes == angles.nbytes // 2 for x in calls))
+    return gradients(model) | {"y": y}
 
 
 def edited():

@@ -11,15 +11,18 @@ Each of these files imports only those above it. Start reading at calls.py and o
     process.py          the state of this process, and the numbers by which ranks name objects
     settings.py         the modes and settings that go along with an order
     patches.py          finds the patches and modes that would act on the script's shard alone
+    overlap.py          broadcasts a weight while the operators before it run
     copies.py           the helpers' copies of large plain tensors, and which of them they keep
     messages.py         sends one message to the helpers
     helper.py           obeys the messages, in a helper
     libraries.py        lets the helpers import a library's kernel
     signals.py          frees the script for its handler of a signal, if a helper hangs
+    gpu_thread.py       runs a backward pass on autograd's thread for the GPU
     backward.py         lets the script's backward pass lead those of the helpers
     operands.py         moves plain tensors into an order and out of it, with their gradients
     arguments.py        pickles the arguments of an order
     orders.py           runs a function on all ranks, and hands its results to the script
+    table_rows.py       sends each helper only its rows of a large table
     alone.py            runs code in the script alone, on gathered tensors
     hooks.py            the script's hooks on gradients, and its reads of them
     kernels.py          the kernels of other libraries, and the rules that users register

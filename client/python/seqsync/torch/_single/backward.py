@@ -31,7 +31,7 @@ from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.logits import head_chunks, trace
 from seqsync.torch._sharded.rules import halos
-from seqsync.torch._single import helper, messages, patches, settings, signals
+from seqsync.torch._single import gpu_thread, helper, messages, overlap, patches, settings, signals
 from seqsync.torch._single.process import Box, is_shared, lock, number_of, process, register
 from seqsync.torch._transport import group
 
@@ -42,6 +42,7 @@ _COMMUNICATING = (
 )
 _OF_LOGITS = head_chunks.Chunks, trace.Switch  # likewise, but they take None for a gradient
 OF_SHARD = "seqsync shard"  # in the metadata of a node that the script's code has got
+_IS_NAMED = "_seqsync_is_named"
 _BUSY_SECONDS = 0.002  # of a wait for the GPU, after which it sleeps between two looks
 _POLL_SECONDS = 0.0001
 
@@ -61,13 +62,14 @@ class _Pass:
     accumulates: bool  # or else it returns the gradients of its inputs
     has_begun: bool  # in the helpers too
     targets: list[Box]  # the sharded ones among its inputs
-    undo: contextlib.ExitStack
+    undo: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
 
 
 class _Thread(threading.local):
     present: _Pass | None = None
     is_next_begun = False  # The helpers' reentrant checkpoint begins the next pass by itself.
     next_targets: Sequence[Box] = ()
+    is_active = False
 
 
 class PassCounts:
@@ -178,11 +180,11 @@ def run_engine(
     **kwargs: Any,
 ) -> Any:
     """Takes the place of the function in which each of the script's passes begins."""
-    run = functools.partial(engine, roots, grads, retains_graph, creates_graph, inputs, *args)
+    arguments = roots, grads, retains_graph, creates_graph, inputs, *args
     PassCounts.of_script += 1
     if running.is_agreed or not (exits or checkpoints):
         with naming_whole_call():
-            return run(**kwargs)
+            return engine(*arguments, **kwargs)
     if any(OF_SHARD in x.node.metadata for x in (*roots, *inputs) if not isinstance(x, Tensor)):
         raise UnsupportedError(
             "the GradientEdge of a sharded tensor leads only to the script's shard; pass the tensor"
@@ -190,13 +192,36 @@ def run_engine(
     has_begun, thread.is_next_begun = thread.is_next_begun, False
     targets, thread.next_targets = list(thread.next_targets), ()
     options = retains_graph, creates_graph, bool(inputs), kwargs["accumulate_grad"]
+    present = _Pass(*options, has_begun, targets)
+    if thread.present or not any(isinstance(x, Tensor) and x.is_cuda for x in (*roots, *grads)):
+        return _lead(present, functools.partial(engine, *arguments, **kwargs))
+    run = functools.partial(compat.run_engine, *arguments, **kwargs)
+    return _lead_on_gpu_thread(engine, present, run)
+
+
+def _lead_on_gpu_thread(engine: Callable[..., Any], present: _Pass, run: Callable[[], Any]) -> Any:
+    """The nodes of a second derivative must have the same order as in a helper."""
+    first_node = compat.next_node_number()
+    is_active = thread.is_active  # The model's own code may call `autograd.grad`.
+
+    def lead() -> tuple[Any, int]:
+        gpu_thread.number_nodes_from(first_node if present.creates_graph else 0)
+        with patched(thread, "is_active", is_active):
+            return _lead(present, run), compat.next_node_number()
+
+    with signals.watching():
+        result, next_node = gpu_thread.run(engine, process.device, lead)
+    gpu_thread.number_nodes_from(next_node if present.creates_graph else 0)
+    return result
+
+
+def _lead(present: _Pass, run: Callable[[], Any]) -> Any:
     # With a thread for each device, the order of the nodes would depend on their speeds.
-    with torch.autograd.set_multithreading_enabled(False), contextlib.ExitStack() as undo:
-        present = _Pass(*options, has_begun, targets, undo)
+    with torch.autograd.set_multithreading_enabled(False), present.undo:
         with patched(thread, "present", present), patched(running, "call", None):
             try:
                 with naming_whole_call():
-                    return run(**kwargs)
+                    return run()
             except BaseException as error:
                 if present.has_begun:
                     messages.give_up(error)
@@ -209,7 +234,8 @@ def naming_whole_call() -> Iterator[None]:
     try:
         yield
     except torch.cuda.OutOfMemoryError as error:
-        if PassCounts.whole_call not in str(error):
+        if PassCounts.whole_call and _IS_NAMED not in vars(error):  # Passes may be nested.
+            vars(error)[_IS_NAMED] = True
             error.args = (f"{error}\nseqsync: {PassCounts.whole_call}",)
         raise
 
@@ -248,13 +274,16 @@ def begin() -> None:
 @contextlib.contextmanager
 def active() -> Iterator[None]:
     """Surrounds a split call or a backward pass. A daemon's restart waits for its end."""
+    if thread.is_active:
+        yield
+        return
     session = process.context.runtime.jobs.current.session
     if not PassCounts.activity.acquire(timeout=session.step_timeout):
         raise Error("TIMEOUT: another thread does not end its split call", "TIMEOUT")
     hold = Hold(lambda: [session])
     try:
         hold.acquire()
-        with settings.sharing_cores(), signals.watching():
+        with settings.sharing_cores(), signals.watching(), patched(thread, "is_active", True):
             yield
     finally:
         hold.release()
@@ -262,12 +291,14 @@ def active() -> Iterator[None]:
 
 
 def _end() -> None:
-    _met("the end", confirm)
+    with compat.outside_transforms():
+        _met("the end", confirm)
 
 
 def confirm() -> None:
     """Ends a pass. After a helper's death, NCCL's collectives end with wrong values. Collective."""
     wait_for_gpu()
+    overlap.end_pass()
     if len({layouts for (layouts,) in process.group.numbers(process.layouts)}) > 1:
         raise Error("the script and its helpers have split a tensor in different ways")
     for check in after_pass if process.helpers else ():

@@ -9,11 +9,15 @@ Note [Kept copies]
 PyTorch does not count a write through `.data`. So the script hashes each kept tensor before each
 pass, and drops the copies that differ. Inside a pass it sees every operator, and drops the copies
 of what those write. Each use is hashed too, and the pass raises if all that has missed a write.
+
+A weight that is not kept is sent *early*, if nothing has ever written to its memory inside a pass.
+The same hash at its use checks that. See overlap.py.
 """
 
 from __future__ import annotations
 
 import enum
+import functools
 import itertools
 import weakref
 from collections.abc import Hashable, Iterable
@@ -21,10 +25,12 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import TensorWeakRef
 
 from seqsync.errors import UnsupportedError
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import running
+from seqsync.torch._single import overlap
 from seqsync.torch._single.process import freed, is_shared, number_of, objects, process, register
 from seqsync.torch._transport import hashes
 from seqsync.torch._transport.parts import is_dense
@@ -39,6 +45,7 @@ Hash = list[Tensor]
 
 class Delivery(enum.IntEnum):
     SEND = enum.auto()
+    EARLY = enum.auto()
     KEEP = enum.auto()  # after it has been sent
     USE = enum.auto()  # the kept copy
 
@@ -101,13 +108,15 @@ class OperandCopy:
         if self.hash is not None:
             return Delivery.USE
         call = running.call
-        is_trained = x.requires_grad and call is not None and call.has_gradients
-        if call is None or is_trained or not x.is_cuda:
-            return Delivery.SEND
         nbytes = memory_of(values).nbytes
-        return (
-            Delivery.KEEP if Kept.least_bytes <= nbytes <= Kept.room - Kept.used else Delivery.SEND
-        )
+        if call is None or not x.is_cuda or nbytes < Kept.least_bytes:
+            return Delivery.SEND
+        is_trained = x.requires_grad and call.has_gradients
+        if not is_trained and nbytes <= Kept.room - Kept.used:
+            return Delivery.KEEP
+        is_itself = values.data_ptr() == x.data_ptr()
+        may_be_early = _is_settled(x) and is_itself and nbytes <= overlap.MOST_BYTES
+        return Delivery.EARLY if may_be_early else Delivery.SEND
 
     def keep(self, values: Tensor) -> None:
         if self.hash is None:
@@ -120,9 +129,7 @@ class OperandCopy:
     def check(self, values: Tensor) -> None:
         """Has the end of the pass raise unless the helpers have these `values`."""
         assert self.hash is not None
-        Kept.unchecked += zip(_hash(values), self.hash, strict=True)
-        if len(Kept.unchecked) >= _UNCHECKED_MAX:
-            _compare_uses()
+        _check(values, self.hash)
 
     def present_hash(self) -> Hash | None:
         storage = self._storage()
@@ -167,6 +174,55 @@ def _hash(values: Tensor) -> Hash:
         return hashes.fingerprint(memory_of(values))
 
 
+def _check(values: Tensor, expected: Hash) -> None:
+    Kept.unchecked += zip(_hash(values), expected, strict=True)
+    if len(Kept.unchecked) >= _UNCHECKED_MAX:
+        _compare_uses()
+
+
+def send_early(values: Tensor) -> None:
+    sent = overlap.send(memory_of(values), functools.partial(_hash, values))
+    for piece in sent:
+        piece.record_stream(torch.cuda.current_stream())
+    _check(values, sent)
+
+
+class _Weight(NamedTuple):
+    """Describes the only parameter that has been seen in a storage, as a pass begins."""
+
+    parameter: TensorWeakRef
+    writes: int = -1
+
+
+# A storage has None once it has had another owner or a write inside a pass, as in block swapping.
+_weights: weakref.WeakKeyDictionary[torch.UntypedStorage, _Weight | None]
+_weights = weakref.WeakKeyDictionary()
+
+
+def _is_settled(x: Tensor) -> bool:
+    """Returns whether `x` has had its values since the pass began."""
+    base = compat.base_of(x)
+    if not isinstance(base, nn.Parameter):
+        return False
+    storage = x.untyped_storage()
+    weight = _weights.setdefault(storage, _Weight(TensorWeakRef(base)))
+    if weight is None or weight.parameter() is not base:
+        _weights[storage] = None
+        return False
+    return weight.writes == compat.write_count(x)
+
+
+def _settle_weights() -> None:
+    for storage, weight in list(_weights.items()):
+        parameter = weight and weight.parameter()
+        if weight and parameter is not None and parameter.untyped_storage() is storage:
+            _weights[storage] = weight._replace(writes=compat.write_count(parameter))
+        else:
+            _weights[storage] = None
+    if _weights:
+        overlap.allow_next()
+
+
 def _differ(pairs: Iterable[tuple[Tensor, Tensor]]) -> Tensor:
     first, second = map(torch.cat, zip(*pairs, strict=True))
     return (first != second).any()
@@ -198,10 +254,22 @@ def copy_of(x: Tensor) -> OperandCopy:
 
 def note_writes(tensors: Iterable[Tensor]) -> None:
     """Precedes code that may write to these plain `tensors`."""
-    for x in tensors if Kept.used else ():
+    for x in tensors:
         if type(x) in (Tensor, nn.Parameter) and x.is_cuda and is_dense(x):
-            for copy in list(_views.get(x.untyped_storage(), {}).values()):
-                copy.drop()
+            storage = x.untyped_storage()
+            if storage.nbytes() >= Kept.least_bytes:
+                _weights[storage] = None
+                for copy in list(_views.get(storage, {}).values()):
+                    copy.drop()
+
+
+def is_plain_memory(x: Tensor) -> bool:
+    return is_dense(x) and not (x.is_conj() or x.is_neg())
+
+
+def may_be_kept(x: Tensor) -> bool:
+    is_kept = any(copy.hash for copy in _views.get(x.untyped_storage(), {}).values())
+    return running.call is not None and (is_kept or x.nbytes <= Kept.room - Kept.used)
 
 
 def start(bandwidth: float) -> None:
@@ -220,6 +288,7 @@ def drop_changed() -> None:
         kept.pop().drop()
     pairs = {}
     with compat.without_modes():
+        _settle_weights()
         for copy in kept:
             if (present := copy.present_hash()) is None:
                 copy.drop()

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from seqsync import _extensions
+from seqsync import _extensions, _patches
 from seqsync._patching import around, patched
 from seqsync.torch._internals import compat
 from seqsync.torch._sharded.attention.masks import Keys
@@ -57,6 +57,7 @@ def install() -> None:
     Sharded.on_function = staticmethod(operators.on_function)
     Sharded.on_operator = staticmethod(_on_operator)
     _extensions.run_on_plain_tensors = _on_native
+    _patches.data_assignment(_assigned_data, compat.never_begins_graph)
     backward.before_pass.append(copies.drop_changed)
     backward.before_pass.append(hooks.guard_node_hooks)
     backward.after_pass.append(copies.check_uses)
@@ -138,6 +139,12 @@ def _attend(
     attend = functools.partial(planned_attention.attend, running.call, q, k, v, keys)
     with settings.drawing_from(states):
         return publish(attend(script=script, **options), operands)
+
+
+def _assigned_data(x: Tensor, value: Tensor) -> Tensor:
+    if type(value) is Sharded and type(x) is not Sharded and not running.is_agreed:
+        return alone.gather(value, "data=").detach()
+    return value
 
 
 def _on_operator(func: Any, args: Any, kwargs: Kwargs) -> Any:

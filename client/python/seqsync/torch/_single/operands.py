@@ -27,7 +27,7 @@ from seqsync.torch._sharded.logits.copies import mark_weight
 from seqsync.torch._sharded.operators import tensors_in
 from seqsync.torch._sharded.semantics import foreign
 from seqsync.torch._sharded.tensor import Sharded, entries
-from seqsync.torch._single import backward, copies, messages
+from seqsync.torch._single import backward, copies, messages, overlap
 from seqsync.torch._single.copies import Delivery, Form, OperandCopy
 from seqsync.torch._single.process import lock, number_of, process
 from seqsync.torch._transport.group import register_hook
@@ -78,6 +78,9 @@ def _send(
 ) -> Tensor:
     if copy and action == Delivery.USE:
         copy.check(values)
+    elif action == Delivery.EARLY:
+        Sent.nbytes += values.nbytes
+        copies.send_early(values)
     else:
         broadcast(values)
     if copy and action == Delivery.KEEP:
@@ -95,7 +98,9 @@ def _receive(*description: Any) -> Tensor:
     *fields, has_gradient, number, action = description
     form = Form(*fields)
     values = form.new() if number is None else copies.memory_for(number, form, action)
-    if action != Delivery.USE:
+    if action == Delivery.EARLY:
+        overlap.receive(copies.memory_of(values))
+    elif action != Delivery.USE:
         broadcast(values)
     if _may_be_saved():
         _note(_Operand(compat.weak_storage(values), form, None, _nothing))

@@ -28,7 +28,7 @@ from seqsync.torch._sharded.reporting.activations import measuring
 from seqsync.torch._sharded.rules import gradients, metadata
 from seqsync.torch._sharded.rules.pointwise import POINTWISE
 from seqsync.torch._sharded.tensor import Sharded, defer, from_local, is_split
-from seqsync.torch._single import alone, copies, hooks, kernels, patches, settings
+from seqsync.torch._single import alone, copies, hooks, kernels, patches, settings, table_rows
 from seqsync.torch._single.orders import order, publish
 from seqsync.torch._single.process import UnsendableError, has_number, process
 
@@ -71,11 +71,9 @@ class SplittingMode(TorchFunctionMode):
                 return self.__torch_function__(replaced.original, types, args, kwargs)
         if running.is_agreed or torch.compiler.is_dynamo_compiling():
             return func(*args, **kwargs)
-        if entry.name == "data=" and type(args[1]) is Sharded and type(args[0]) is not Sharded:
-            return func(args[0], alone.gather(args[1], "data=").detach())
-        if copies.Kept.used and (entry.writes or kwargs):
+        if entry.writes or kwargs:
             copies.note_writes(_targets(entry, args, kwargs))
-        if copies.Kept.used and compat.is_mutating_operator(func):
+        if compat.is_mutating_operator(func):
             copies.note_writes(tensors_in((args, kwargs), []))
         if Sharded not in types and entry.name in _BEGINNINGS and running.call:
             if (position := _beginning(entry.name, args)) is not None:
@@ -162,7 +160,7 @@ def _order(
     cause = kernels.NO_RULE if path is None else _why_alone(entry, func, args, kwargs)
     if cause is None:
         states = settings.random_states() if _draws(name, args, kwargs) else None
-        prepared = _prepared(name, args, kwargs)
+        prepared = _prepared(entry, args, kwargs)
         has_kernels = not (_is_view(entry) or entry.rule is POINTWISE)  # among which to choose
         try:
             return order(_operator, path, *prepared, begins, states, reads_kernels=has_kernels)
@@ -218,8 +216,11 @@ def _may_draw(name: str) -> bool:
     return is_tagged or any(word in name for word in ("drop", "attention", "gumbel", "fractional"))
 
 
-def _prepared(name: str, args: Any, kwargs: Kwargs) -> tuple[Any, Kwargs]:
+def _prepared(entry: dispatch.KnownOperator, args: Any, kwargs: Kwargs) -> tuple[Any, Kwargs]:
     """Replaces the plain operands for which the helpers should get something smaller."""
+    name = entry.name
+    if entry.rule is POINTWISE and not name.endswith("_like"):
+        return table_rows.split_tables(args, kwargs)
     if name == _ATTENTION:
         mask = kwargs.get("attn_mask", args[3] if len(args) > 3 else None)
         replacements = {id(mask): _described(mask)} if type(mask) is Tensor else {}

@@ -11,6 +11,7 @@ for the axis that is summed over.
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import cast
@@ -186,10 +187,12 @@ def _repeats_one_matrix(a: Tensor, b: Tensor) -> bool:
 @rule("addmm baddbmm", "own")
 def add_product(op: Op) -> object:
     """The summed axis is never split here, since each rank would add the bias."""
-    if len(op.args) != 3 or not op.kwargs.keys() <= {"alpha", "beta"}:
-        return NotImplemented
-    bias, a, b = op.args
     batch = ["b"] if op.name == "baddbmm" else []
+    factor = "batch" if batch else "mat"
+    bias, a, b = op.args[0], op.get(1, f"{factor}1"), op.get(2, f"{factor}2")
+    scales = {name: x for name, x in op.kwargs.items() if name in ("alpha", "beta")}
+    if len(op.args) + len(op.kwargs) - len(scales) != 3 or a is None or b is None:
+        return NotImplemented
     out = [*batch, "i", "j"]
     if not a.ndim == b.ndim == len(out) or not _can_multiply(a, b) or bias.ndim > len(out):
         return NotImplemented
@@ -199,7 +202,8 @@ def add_product(op: Op) -> object:
         a = start_split(op.call, a, range(a.ndim - 1))
     bias_labels = out[len(out) - bias.ndim :]
     labels: list[Labels] = [bias_labels, [*batch, "i", None], [*batch, None, "j"]]
-    return run_on_shards(op, op.run_on, [bias, a, b], labels, out, heavy=True)
+    run = functools.partial(op.func, **scales)
+    return run_on_shards(op, run, [bias, a, b], labels, out, heavy=True)
 
 
 @rule(f"grouped_mm {GROUPED_MM}", "own")
