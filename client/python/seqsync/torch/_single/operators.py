@@ -135,9 +135,10 @@ def _answer(entry: dispatch.KnownOperator, func: Any, args: Any, kwargs: Kwargs)
     """Returns the result of a call that is no order of an operator, or else `NotImplemented`."""
     query = entry.query
     x = args[0] if args else None
+    if is_split(x) and _returns_input(entry.name, x, args[1:], kwargs):
+        return x
     if query is None:
-        is_noop = entry.name == "dropout" and not (kwargs.get("p", 1) and kwargs.get("training", 1))
-        return x if is_noop and type(x) is Sharded else NotImplemented
+        return NotImplemented
     op = Op(entry.name, func, args, kwargs, running.call)  # type: ignore[arg-type]
     if query in _OF_SHAPES:
         return query(op)
@@ -152,6 +153,18 @@ def _answer(entry: dispatch.KnownOperator, func: Any, args: Any, kwargs: Kwargs)
     return NotImplemented
 
 
+def _returns_input(name: str, x: Tensor, others: Sequence[Any], kwargs: Kwargs) -> bool:
+    """Models often cast a tensor to the type that it has, and drop nothing out."""
+    if name == "dropout":
+        return not (kwargs.get("p", 1) and kwargs.get("training", 1))
+    if name == "float":
+        return x.dtype is torch.float32 and not kwargs
+    if name != "to" or not kwargs.keys() <= {"dtype", "device"}:
+        return False
+    targets = *others, *kwargs.values()
+    return all(y is x.dtype or (type(y) is torch.device and y == x.device) for y in targets)
+
+
 def _order(
     entry: dispatch.KnownOperator, func: Any, args: Any, kwargs: Kwargs, begins: int | None
 ) -> Any:
@@ -161,7 +174,7 @@ def _order(
     if cause is None:
         states = settings.random_states() if _draws(name, args, kwargs) else None
         prepared = _prepared(entry, args, kwargs)
-        has_kernels = not (_is_view(entry) or entry.rule is POINTWISE)  # among which to choose
+        has_kernels = not (_is_view(entry) or entry.rule is POINTWISE or name == "to")
         try:
             return order(_operator, path, *prepared, begins, states, reads_kernels=has_kernels)
         except UnsendableError as error:

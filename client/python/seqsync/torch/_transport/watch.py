@@ -76,8 +76,9 @@ class Watch:
         session.on_exit = self._close
 
     def _mark(self) -> Any:
-        is_cuda = self.device.type == "cuda"
-        return torch.cuda.current_stream(self.device).record_event() if is_cuda else None
+        if self.device.type != "cuda":
+            return None
+        return torch.cuda.current_stream(self.device.index).record_event()
 
     @ranged("exchange")
     def start(self, communicator: object, launch: Callable[[], Any]) -> Callable[[], None]:
