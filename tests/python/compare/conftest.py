@@ -49,3 +49,18 @@ def finish(place):
         return " ".join(f"{lists} {progress} {output}".split())
 
     return finish_compare
+
+
+@pytest.fixture
+def in_helpers(place):
+    """`in_helpers(code)` has each helper run that line as it starts."""
+
+    def add(code):
+        folder = place.folder / "site"
+        folder.mkdir()
+        text = f"import sys\nif 'single.serve' in ''.join(sys.orig_argv):\n    {code}\n"
+        (folder / "sitecustomize.py").write_text(text)
+        paths = str(folder), place.environment.get("PYTHONPATH")
+        place.environment["PYTHONPATH"] = ":".join(filter(None, paths))
+
+    return add

@@ -94,7 +94,7 @@ hub.HfApi().delete_repo("me/model")
 def test_the_hub_gets_only_downloads(run, requests, out, options):
     output = run(HUB, options=options)
     assert ("GET", "/me/base/resolve/main/config.json") in requests and not writes(requests)
-    assert output.count("turns off trackers, pushes to the Hugging Face Hub") == 1
+    assert output.count("turns off trackers, and blocks uploads to the Hugging Face Hub") == 1
 
 
 STORES = """

@@ -21,21 +21,6 @@ def compare(start, finish):
     return run
 
 
-@pytest.fixture
-def in_helpers(place):
-    """`in_helpers(code)` has each helper run that line as it starts."""
-
-    def add(code):
-        folder = place.folder / "site"
-        folder.mkdir()
-        text = f"import sys\nif 'single.serve' in ''.join(sys.orig_argv):\n    {code}\n"
-        (folder / "sitecustomize.py").write_text(text)
-        paths = str(folder), place.environment.get("PYTHONPATH")
-        place.environment["PYTHONPATH"] = ":".join(filter(None, paths))
-
-    return add
-
-
 @pytest.mark.slow
 @pytest.mark.thorough
 def test_a_right_run_is_the_same_and_has_the_peak_of_its_helper(compare, place):
@@ -153,9 +138,9 @@ def test_several_processes_are_told_to_use_auto(start, finish, launcher):
 
 @pytest.mark.prerelease
 @pytest.mark.slow
-def test_a_script_without_an_optimizer_is_told_how_to_compare(start, finish):
+def test_a_script_without_a_model_is_told_how_to_compare(start, finish):
     output = finish(start(sys.executable, "-c", "import torch", split="single"), 2)
-    assert "compares only optimizer steps. To check a script that generates" in output
+    assert "is compared only with --split single, if it calls a model" in output
 
 
 @pytest.mark.prerelease

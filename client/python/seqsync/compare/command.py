@@ -1,5 +1,6 @@
 """Runs a training command without and with SEQSYNC_SPLIT for a few steps, and compares the runs.
 
+With --split single, a script that only generates runs to its end, and its calls are compared.
 The exit status is 0 if they are the same, 1 if they differ, and 2 if that is undecided.
 """
 
@@ -60,7 +61,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
         type=int,
         default=3600,
         metavar="SECONDS",
-        help="end a run that makes no step for so long (default: 3600)",
+        help="end a run that makes no step or call for so long (default: 3600)",
     )
     add(
         "--overwrite",
@@ -234,7 +235,7 @@ def _main(options: argparse.Namespace) -> int:
         folder = Path(tempfile.mkdtemp(prefix="seqsync-compare-"))
         progress = ProgressLines()
         progress.say(f"runs the command at least twice; its output goes to {folder}")
-        progress.say("turns off trackers, pushes to the Hugging Face Hub, and fsspec's uploads")
+        progress.say("turns off trackers, and blocks uploads to the Hugging Face Hub and by fsspec")
         runner = Runner(
             options.command,
             options.steps,
@@ -258,6 +259,7 @@ def _main(options: argparse.Namespace) -> int:
             if (full := report.text(result, runs, judged)) != text:
                 (folder / _FULL_RESULT).write_text(full + "\n")
         finally:
+            runner.remove_outputs()
             runner.summarize_files()
             lists = [name for name in (FILE_LIST, _FULL_RESULT) if (folder / name).exists()]
             if keeps_output or lists or runner.holds_files:

@@ -14,6 +14,7 @@ import numpy as np
 
 REQUEST_VARIABLE = "_SEQSYNC_COMPARE"  # seqsync.pth has this name too
 PROBE_MARK = "has-probe"  # a file, which says that some process of the run is being watched
+CALLS = "calls"  # begins the name of the record of a script that does not train
 
 Projection = list[float]  # of many tensors; see probe/projection.py
 
@@ -36,6 +37,8 @@ class ProbeRequest(NamedTuple):
     variant: Variant = Variant()
     is_perturbed: bool = False  # the probe adds errors of the size of rounding
     codec: str = ""  # of SEQSYNC_DAEMON_SUMS; other runs have exact sums in its place
+    outputs: str = ""  # under `single`, the folder for the outputs of the plain run's calls
+    follows: bool = False  # that folder has them already; see probe/_outputs.py
 
     def encoded(self) -> str:
         return json.dumps(self)
@@ -85,6 +88,28 @@ class AutoChoices(NamedTuple):
     most_tokens: int | None  # that fit one rank, if SEQSYNC_SPLIT_ABOVE says so
 
 
+class Deviation(NamedTuple):
+    """A tensor's relative difference from the plain run. It is infinite for another shape."""
+
+    size: float = 0
+    call: int = 0  # counts from 1
+    tensor: str = ""  # its path among the arguments or in the result
+
+
+@dataclass
+class ModelCalls:
+    """Sums up the outermost calls of one class of models, or of one of its methods."""
+
+    name: str
+    precision: str
+    calls: int = 0
+    split: int = 0
+    compared: int = 0
+    compared_split: int = 0
+    inputs: Deviation = field(default_factory=Deviation)  # the greatest
+    outputs: Deviation = field(default_factory=Deviation)
+
+
 class PeakPhase:
     """Says when a rank has reached its peak of memory, in the words of the verdict."""
 
@@ -122,9 +147,10 @@ class RankRecord:
     kept_gradient_bytes: int = 0  # that stay beside later turns, while the plain run has none
     kept_gradient_text: str = ""  # with the cause and a remedy
     codec_obstacles: list[str] = field(default_factory=list)  # see ddp_group.codec_obstacles
+    calls: list[ModelCalls] = field(default_factory=list)  # if the script does not train
 
-    def write(self, folder: str) -> None:
-        _write(Path(folder, f"rank-{self.rank}.json"), dataclasses.asdict(self))
+    def write(self, folder: str, kind: str = "rank") -> None:
+        _write(Path(folder, f"{kind}-{self.rank}.json"), dataclasses.asdict(self))
 
 
 def _write(path: Path, value: object) -> None:
@@ -134,16 +160,27 @@ def _write(path: Path, value: object) -> None:
     unfinished.replace(path)
 
 
-def read_all(folder: Path) -> dict[int, RankRecord]:
+def read_all(folder: Path, kind: str = "rank") -> dict[int, RankRecord]:
     """Returns the records by rank, in ascending order."""
     records = []
-    for path in folder.glob("rank-*.json"):
+    for path in folder.glob(f"{kind}-*.json"):
         fields = json.loads(path.read_text())
         fields["steps"] = [StepOfRank(**step) for step in fields["steps"]]
         fields["models"] = [SplitModel(**model) for model in fields["models"]]
         fields["auto"] = [AutoChoices(*model) for model in fields.get("auto", [])]
+        fields["calls"] = [_model_calls(**model) for model in fields.get("calls", [])]
         records.append(RankRecord(**fields))
     return {record.rank: record for record in sorted(records, key=lambda x: x.rank)}
+
+
+def _model_calls(inputs: list[Any], outputs: list[Any], **fields: Any) -> ModelCalls:
+    return ModelCalls(**fields, inputs=Deviation(*inputs), outputs=Deviation(*outputs))
+
+
+def read_callers(folder: Path) -> dict[int, RankRecord]:
+    """Returns the records of the scripts that have called a model, unless one of them trains."""
+    found = read_all(folder, CALLS)
+    return found if all(record.calls for record in found.values()) else {}
 
 
 class HelperRecord(NamedTuple):

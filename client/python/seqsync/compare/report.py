@@ -13,7 +13,7 @@ import seqsync
 from seqsync.compare import _benefit, _tensors, files, measures
 from seqsync.compare._codec import CodecEffect
 from seqsync.compare.measures import StepOfRun, difference, size_text
-from seqsync.compare.records import AutoChoices, SplitModel, Variant
+from seqsync.compare.records import AutoChoices, ModelCalls, SplitModel, Variant
 from seqsync.compare.runs import CommandRun
 from seqsync.compare.verdict import ROUNDING, RunVerdict, VerdictKind, begin_alike, rates_text
 
@@ -39,7 +39,8 @@ def text(
     parts = []
     if len(judged) > 1:
         costs = _cost_table(*_measured(runs, judged))
-        steps = _cut(_step_table(judged), _STEP_LINES, rest)
+        table = _call_table(judged[1]) if judged[0].calls else _step_table(judged)
+        steps = _cut(table, _STEP_LINES, rest)
         if precision := judged[0].variant.precision:
             steps.insert(0, f"in {precision}:")
         split = runs[1] if precision else judged[1]  # whose gathers have their real sizes
@@ -52,7 +53,9 @@ def text(
     measured = _measured(runs, judged)[-1]
     if models := measures.auto_choices(measured):
         sentences = [
-            "The peak and the time are those of forced turns",
+            "The peak is that of forced splits"
+            if measured.calls
+            else "The peak and the time are those of forced turns",
             *(_auto_sentence(model, measured.single or "auto") for model in models),
         ]
         parts[-1] += _wrapped(". ".join(sentences) + ".")
@@ -109,6 +112,10 @@ def _reason(verdict: RunVerdict, runs: Sequence[CommandRun], judged: Sequence[Co
         if len(skipped) > _BUFFER_NAMES:
             names += f" and {len(skipped) - _BUFFER_NAMES} more"
         sentences.append(f"These buffers were skipped for their size, type or values: {names}")
+    if judged[0].calls:
+        if verdict.kind is VerdictKind.SAME:
+            sentences.append("The script's own result may differ more, as a sampler amplifies that")
+        return ". ".join(sentences)
     if verdict.kind is VerdictKind.SAME:
         sentences.append(_tolerance_sentence(verdict))
     if verdict.codec:
@@ -183,6 +190,15 @@ def _step_table(runs: Sequence[CommandRun]) -> list[str]:
     return _aligned(rows, gap="  ") + foot if len(rows) > 1 else []
 
 
+def _call_table(split: CommandRun) -> list[str]:
+    rows = [["model", "calls", "split", "compared", "input differs", "output differs", "tolerance"]]
+    for model in sorted(split.calls.values(), key=lambda model: not model.split):
+        counts = map(str, (model.calls, model.split, model.compared))
+        sizes = (f"{x.size:.1e}" if model.compared else "-" for x in (model.inputs, model.outputs))
+        rows.append([model.name, *counts, *sizes, f"{ROUNDING[model.precision]:g}"])
+    return _aligned(rows, gap="  ") if split.calls else []
+
+
 def _is_hidden_by_clipping(plain: StepOfRun, split: StepOfRun) -> bool:
     if len(plain.norms) != len(split.norms):
         return False
@@ -221,7 +237,8 @@ def _cost_table(plain: CommandRun, split: CommandRun) -> list[str]:
         rows.append(row("GPU memory outside PyTorch", measures.outside_bytes, size_text))
     timed = split.steps - 1
     name = f"time of a step ({timed} timed)" if timed else "time of a step"
-    rows.append(row(name, measures.step_seconds, "{:.3g} s".format))
+    if not split.calls:
+        rows.append(row(name, measures.step_seconds, "{:.3g} s".format))
     heading = "forced turns" if measures.auto_choices(split) else "split"
     return _aligned([["", "plain", heading, "ratio"], *rows])
 
@@ -233,7 +250,7 @@ def _ratio_text(before: float | None, after: float | None) -> str:
 def _split_lines(split: CommandRun) -> Iterator[str]:
     """Yields the most important lines first."""
     models = sorted(measures.models_of(split), key=lambda model: not model.is_trained)
-    for model in models:
+    for model in () if split.calls else models:
         batches = model.split_batches + model.whole_batches
         line = f"{model.name}: {model.split_batches} of {batches} batches were split"
         if model.split_batches and not model.is_trained:  # Nothing counts all of its whole calls.
@@ -321,7 +338,14 @@ def _run_json(run: CommandRun, plain: CommandRun) -> dict[str, Any]:
         "helpers": [helper._asdict() for helper in run.helpers],
         "step_seconds": measures.step_seconds(run),
         "steps": steps,
+        "calls": list(map(_calls_json, run.calls.values())),
     }
+
+
+def _calls_json(model: ModelCalls) -> dict[str, Any]:
+    worst = {"inputs": model.inputs, "outputs": model.outputs}
+    sizes = {key: {"difference": _finite(x.size), "call": x.call} for key, x in worst.items()}
+    return vars(model) | sizes
 
 
 def _finite(value: float) -> float | None:

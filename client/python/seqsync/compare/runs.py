@@ -6,6 +6,7 @@ import contextlib
 import enum
 import os
 import re
+import shutil
 import subprocess
 import time
 from collections.abc import Callable, Sequence
@@ -23,6 +24,7 @@ from seqsync.compare.probe import GUARD_VARIABLE, SINGLE_VARIABLE, TRACKERS_VARI
 from seqsync.compare.records import ProbeRequest, RankRecord, TensorsOfUpdate, Update, Variant
 
 FILE_LIST = "files.txt"  # in the folder of the runs
+OUTPUTS = "outputs"  # likewise; of the plain run's calls
 TRACEBACK = "Traceback (most recent call last)"
 
 _POLL_SECONDS = 0.2
@@ -69,6 +71,16 @@ class CommandRun:
         return _steps_of(self.ranks)
 
     @property
+    def calls(self) -> dict[tuple[int, str], records.ModelCalls]:
+        """By script and name. It is empty if the command trains."""
+        return {(rank, x.name): x for rank, record in self.ranks.items() for x in record.calls}
+
+    @property
+    def position(self) -> str:
+        """The first step or call that the run has not finished."""
+        return f"call {_calls_of(self.ranks) + 1}" if self.calls else f"step {self.steps + 1}"
+
+    @property
     def is_complete(self) -> bool:
         return self.ending in (Ending.STOPPED, Ending.FINISHED)
 
@@ -95,6 +107,7 @@ class Runner:
     _written: list[Path] = field(default_factory=list)
     _restored: list[Path] = field(default_factory=list)
     _changed: list[Path] = field(default_factory=list)  # and not restored
+    _stored: Variant | None = None  # of the run whose calls are in OUTPUTS
 
     def run(
         self,
@@ -109,6 +122,7 @@ class Runner:
         folder = self.folder / name.replace(" ", "-")
         folder.mkdir()
         request = ProbeRequest(str(folder), self.steps, os.getpid(), variant, is_perturbed, codec)
+        request = self._with_outputs(request) if self.single else request
         guard = Guard(folder, self._created, self.overwritable)
         kills_before = _kills_for_memory()
         started = time.time()
@@ -118,7 +132,7 @@ class Runner:
         environment[SINGLE_VARIABLE] = "" if split else self.single
         with reads.watching(found) as read:
             ending = self._run_to_end(name, folder, environment, guard)
-        ranks = records.read_all(folder)
+        ranks = records.read_all(folder) or records.read_callers(folder)
         run = CommandRun(name, ending, ranks, _end_of(folder / "output.txt"))
         run.tensors = records.read_tensors(folder, ranks)
         run.buffers = records.read_buffers(folder, run.tensors.keys())
@@ -140,8 +154,23 @@ class Runner:
             run.ending = Ending.OUT_OF_MEMORY
         ended = "" if run.is_complete else f"{run.ending.value} after "
         seconds = time.time() - started
-        self.say(f"{name}: {ended}{run.steps} of {self.steps} steps in {seconds:.0f} s")
+        done = f"{run.steps} of {self.steps} steps"
+        if run.calls:
+            done = f"{_calls_of(ranks)} call(s) of models"
+            self._stored = variant
+        self.say(f"{name}: {ended}{done} in {seconds:.0f} s")
         return run
+
+    def _with_outputs(self, request: ProbeRequest) -> ProbeRequest:
+        follows = self._stored == request.variant
+        if not follows:
+            self.remove_outputs()
+            (self.folder / OUTPUTS).mkdir()
+        return request._replace(outputs=str(self.folder / OUTPUTS), follows=follows)
+
+    def remove_outputs(self) -> None:
+        self._stored = None
+        shutil.rmtree(self.folder / OUTPUTS, ignore_errors=True)
 
     def _show_status(self, text: str) -> None:
         (self.status or self.say)(text)
@@ -244,7 +273,7 @@ class Runner:
         saves: SaveWatch,
     ) -> Ending:
         started = last_step = last_notice = last_activity = time.monotonic()
-        shown = 0
+        shown = calls = 0
         activity: object = None
         while not guard.refusals:
             _processes.exit_if_signaled()
@@ -260,9 +289,12 @@ class Runner:
                     f"{name}: step {number} of {self.steps} after {now - started:.0f} s"
                 )
                 shown, last_step = number, now
+            if not shown and (count := _calls_of(records.read_callers(folder))) > calls:
+                self._show_status(f"{name}: call {count} after {now - started:.0f} s")
+                calls, last_step = count, now
             if now > max(last_step, last_notice) + _NOTICE_SECONDS:
                 self._show_status(
-                    f"{name}: {_waiting_text(folder, shown)} after {now - started:.0f} s"
+                    f"{name}: {_waiting_text(folder, shown, calls)} after {now - started:.0f} s"
                 )
                 last_notice = now
             previous = activity
@@ -295,7 +327,9 @@ class Runner:
         return len({record.steps[-1].updates for record in ended}) == 1
 
 
-def _waiting_text(folder: Path, steps: int) -> str:
+def _waiting_text(folder: Path, steps: int, calls: int) -> str:
+    if calls and records.read_callers(folder):
+        return f"waiting for call {calls + 1}"
     if (folder / records.PROBE_MARK).exists():
         return f"waiting for step {steps + 1}"
     return "cannot see or limit its steps: no Python with seqsync has imported PyTorch"
@@ -303,6 +337,10 @@ def _waiting_text(folder: Path, steps: int) -> str:
 
 def _steps_of(ranks: dict[int, RankRecord]) -> int:
     return max((len(record.steps) for record in ranks.values()), default=0)
+
+
+def _calls_of(ranks: dict[int, RankRecord]) -> int:
+    return sum(model.calls for record in ranks.values() for model in record.calls)
 
 
 def _environment(request: ProbeRequest, split: int | str | None) -> dict[str, str]:

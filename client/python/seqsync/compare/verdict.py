@@ -23,7 +23,7 @@ from seqsync.compare._codec import CodecEffect
 from seqsync.compare._guard import limits
 from seqsync.compare._guard.changes import Action, OtherMountsError
 from seqsync.compare.measures import StepOfRun, difference
-from seqsync.compare.records import Projection
+from seqsync.compare.records import ModelCalls, Projection
 from seqsync.compare.runs import TRACEBACK, CommandRun, Ending
 
 # The relative difference of a gradient that counts as rounding.
@@ -53,8 +53,17 @@ ONE_PROCESS_ADVICE = (
     "data-parallel, start several ranks with a launcher"
 )
 _ONLY_STEPS = (
-    "The tool compares only optimizer steps. To check a script that generates or evaluates, run it "
-    "with a fixed seed, without and with SEQSYNC_SPLIT, and compare its results"
+    "A script that generates or evaluates is compared only with --split single, if it calls a "
+    "model, builds no optimizer and runs no backward pass"
+)
+
+_TO_SPLIT = (
+    "A split needs a second visible GPU, and token IDs need a sample of over 1,024 tokens or "
+    "SEQSYNC_SPLIT_ABOVE=0. See the split run's warnings"
+)
+_UNCOMPARED = (
+    "That happens if a call returns no tensor, or follows one whose outputs need gradients or were "
+    "too large to store"
 )
 
 
@@ -120,21 +129,27 @@ def obstacle_of_plain_run(plain: CommandRun) -> RunVerdict | None:
 def _obstacle(run: CommandRun) -> RunVerdict | None:
     if run.refusal:
         return _refused(run)
+    if run.ending is Ending.TIMED_OUT and run.calls:
+        return _undecided(f"the {run.name} has neither ended nor made a call within --timeout")
     if run.ending is Ending.TIMED_OUT:
         reason = f"the {run.name} has made no step within --timeout"
         return _undecided(reason if run.steps or not run.has_probe else f"{reason}. {_ONLY_STEPS}")
     if run.ending is Ending.OUT_OF_MEMORY:
-        return _undecided(f"the {run.name} has run out of memory in step {run.steps + 1}")
+        return _undecided(f"the {run.name} has run out of memory in {run.position}")
     if limits.UNGUARDED in run.output:
         return _unguarded(run, "a service has started a process for it")
     if not run.is_complete and (files := _files_behind_error(run)):
         reason = (
-            f"the {run.name} has failed before the end of step {run.steps + 1}. If its error is "
+            f"the {run.name} has failed before the end of {run.position}. If its error is "
             "about a file that an earlier run has written, turn saving off"
         )
         return RunVerdict(VerdictKind.UNDECIDED, reason, files=tuple(files))
     if not run.is_complete:
-        return _undecided(f"the {run.name} has failed before the end of step {run.steps + 1}")
+        return _undecided(f"the {run.name} has failed before the end of {run.position}")
+    return None if run.calls else _obstacle_of_steps(run)
+
+
+def _obstacle_of_steps(run: CommandRun) -> RunVerdict | None:
     if not run.steps and run.read:
         return _resumed(run)
     if not run.steps:
@@ -234,15 +249,85 @@ def judge(
     for run in filter(None, (plain, split, second, perturbed)):
         if obstacle := _obstacle(run):
             return obstacle
+    if plain.calls:
+        findings = list(_findings_in_calls(plain, split, second or plain, perturbed or plain))
+        return _gravest(findings) if findings else _same_calls(split)
     comparison = _Judge(plain, split, second, perturbed)
     if findings := list(comparison.findings()):
-        faults = [finding for finding in findings if finding.kind is VerdictKind.DIFFERENT]
-        unexplained = [finding for finding in findings if not finding.is_amplified]
-        verdict = (faults or unexplained or findings)[0]
+        verdict = _gravest(findings)
     else:
         doubt = _nothing_compared(plain, split) or _rounded_by_another_model(plain, split, second)
         verdict = doubt or _same(plain, split, second)
     return verdict._replace(tolerances=tuple(comparison.tolerances))
+
+
+def _gravest(findings: list[RunVerdict]) -> RunVerdict:
+    faults = [finding for finding in findings if finding.kind is VerdictKind.DIFFERENT]
+    unexplained = [finding for finding in findings if not finding.is_amplified]
+    return (faults or unexplained or findings)[0]
+
+
+def _findings_in_calls(*runs: CommandRun) -> Iterator[RunVerdict]:
+    """Takes the plain, the split, the second and the perturbed run, which have not trained."""
+    for key, model in (runs[1].calls | runs[0].calls).items():
+        absent = ModelCalls(model.name, model.precision)
+        plain, split, second, perturbed = (run.calls.get(key, absent) for run in runs)
+        of_inputs = _deviation("input", split, second, perturbed)
+        finding = of_inputs or _deviation("output", split, second, perturbed)
+        if finding and measures.has_other_masks(runs[1]):
+            reason = "dropout draws other masks in the split run; call eval() on the model"
+            finding = _undecided(reason)._replace(has_other_masks=True)
+        if finding:
+            yield finding
+        elif plain.calls == second.calls != split.calls:
+            counts = f"{split.calls} calls in the split run, and {plain.calls} in the plain run"
+            # Rounding may end a loop, if the script has gone on with outputs of its own.
+            pairs = ((x, runs[0].calls.get(key, x)) for key, x in runs[1].calls.items())
+            has_followed = all(a.compared >= min(a.calls, b.calls) for a, b in pairs)
+            yield (_different if has_followed else _undecided)(f"{model.name} has {counts}")
+
+
+def _deviation(what: str, *models: ModelCalls) -> RunVerdict | None:
+    """Judges the inputs or the outputs of a model in the split run, as `_Judge` does a gradient."""
+    worst, noise, amplified = (x.inputs if what == "input" else x.outputs for x in models)
+    precision = models[0].precision
+    limit = ROUNDING[precision]
+    if worst.size <= limit:
+        return None
+    tensor = f"the {what} {worst.tensor!r}" if worst.tensor else f"the {what}"
+    text = f"in call {worst.call} of {models[0].name}, {tensor} "
+    if math.isinf(worst.size):
+        text += "has another shape or type, or is zero or not finite in only one run"
+    else:
+        text += f"differs by {worst.size:.2g} of its norm (tolerance {limit:.2g})"
+    if worst.size <= _FAULT_FACTOR * _NOISE_FACTOR * noise.size:
+        return _undecided(f"{text}, but two plain runs differ too; give the script a fixed seed")
+    if worst.size <= _AMPLIFIED_FACTORS[precision] * amplified.size:
+        return _amplified(
+            f"{text}. But the model amplifies rounding: errors of that size change the plain run "
+            f"by {amplified.size:.2g} there, so a fault cannot be told from them"
+        )
+    if worst.size > _FAULT_FACTOR * limit:
+        return _beyond_rounding(text)
+    doubt = f"{text}, which is much for rounding in {precision}, but little for a fault"
+    return _beyond_rounding(doubt)._replace(kind=VerdictKind.UNDECIDED, needs_more_bits=True)
+
+
+def _same_calls(split: CommandRun) -> RunVerdict:
+    models = [model for model in split.calls.values() if model.split]
+    if not models:
+        return _undecided(f"seqsync has split no call, so the equal runs show nothing. {_TO_SPLIT}")
+    if unchecked := [model.name for model in models if not model.compared_split]:
+        return _undecided(
+            f"no split call of {unchecked[0]} could be compared. {_UNCOMPARED}. Use fewer sampling "
+            "steps or a shorter sample, and call the models under torch.no_grad()"
+        )
+    compared = sum(model.compared_split for model in models)
+    reason = f"{compared} split call(s) have the outputs of whole calls on the same inputs"
+    reason += ", up to rounding"
+    if others := sum(model.split for model in models) - compared:
+        reason += f". {others} more could not be compared. {_UNCOMPARED}"
+    return RunVerdict(VerdictKind.SAME, reason)
 
 
 def _rounded_by_another_model(
@@ -303,14 +388,14 @@ def _less_split(split: CommandRun, repeated: CommandRun) -> str | None:
 
 
 def _without_plain_run(plain: CommandRun, split: CommandRun) -> RunVerdict:
-    text = f"the plain run has run out of memory in step {plain.steps + 1}"
+    text = f"the plain run has run out of memory in {plain.position}"
     peak = measures.peak_bytes(split)
     if split.ending is Ending.OUT_OF_MEMORY:
         more = "GPUs" if split.single else "ranks"
         advice = f"More {more} help only if its traceback is in a pass of the model"
         if _ONE_PROCESS in split.output:
             advice = f"The command has only one process. {ONE_PROCESS_ADVICE}"
-        return _undecided(f"{text}, and the split run in step {split.steps + 1}. {advice}")
+        return _undecided(f"{text}, and the split run in {split.position}. {advice}")
     if obstacle := _obstacle(split):
         return obstacle._replace(reason=f"{text}, and {obstacle.reason}")
     assert peak is not None
@@ -324,10 +409,7 @@ def _nothing_compared(plain: CommandRun, split: CommandRun) -> RunVerdict | None
     if not any(x.is_trained and x.flops_share for x in measures.models_of(split)):
         reason = "seqsync has split no training call, so the equal runs show nothing"
         if split.single:
-            reason += (
-                ". A split needs a second visible GPU, and token IDs need a sample of over "
-                "1,024 tokens or SEQSYNC_SPLIT_ABOVE=0. See the split run's warnings"
-            )
+            reason += f". {_TO_SPLIT}"
         return _undecided(reason)
     steps = measures.steps_of(plain)
     if not any(any(step.gradient) for step in steps):

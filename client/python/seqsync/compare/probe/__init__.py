@@ -9,6 +9,7 @@ imports `seqsync.torch`.
     facts.py       precision, versions, and what seqsync has split
     _fits.py       which calls fit whole; it forces their turns under `auto`
     _helpers.py    under `single`, the helpers' memory; it forces and counts the split calls
+    _outputs.py    under `single`, compares the calls of a script that does not train
     _names.py      the name of each tensor of an optimizer
     _buffers.py    the buffers of the trained models
     _graphs.py     the types and weights in the autograd graphs

@@ -56,7 +56,9 @@ class _Counts:
 class CallWatch:
     """Forces the splits of the script's calls, and counts them."""
 
-    def __init__(self) -> None:
+    def __init__(self, compares_calls: bool) -> None:
+        self.split_calls = 0  # of all models
+        self._compares_calls = compares_calls  # so those without gradients count too
         self._counts: weakref.WeakKeyDictionary[nn.Module, _Counts] = weakref.WeakKeyDictionary()
         self._calls: Any = None  # `_single/calls.py`, which a plain run never imports
         self._run: Any = None
@@ -82,8 +84,11 @@ class CallWatch:
     ) -> Any:
         self._run = run
         counts = self._counts.setdefault(module, _Counts())
-        counts.calls += self._calls.trains(module, inputs) and not self._calls.compat.in_backward()
+        counts.calls += self._is_counted(module, inputs) and not self._calls.compat.in_backward()
         return original(run, module, vae_method, inputs)
+
+    def _is_counted(self, module: nn.Module, inputs: Any) -> bool:
+        return self._compares_calls or bool(self._calls.trains(module, inputs))
 
     def _decide(
         self, original: Function, run: Any, model: Any, module: nn.Module, inputs: Any
@@ -97,8 +102,13 @@ class CallWatch:
             found.reason = self._calls.decision.SplitReason.UNMEASURED
         return found
 
-    def _decide_for_vae(self, original: Function, *args: Any) -> Any:
-        found = original(*args)
+    def _decide_for_vae(
+        self, original: Function, run: Any, model: Any, vae: nn.Module, *args: Any
+    ) -> Any:
+        found = original(run, model, vae, *args)
+        self._counts[vae].is_forced = self._compares_calls and not found.reason.is_split
+        if self._counts[vae].is_forced:
+            found.reason = self._calls.decision.SplitReason.UNMEASURED
         self._has_whole_inference |= not found.reason.is_split
         return found
 
@@ -121,9 +131,10 @@ class CallWatch:
         result = original(model, module, found, most_whole_tokens, inputs, forward)
         counts.model = model
         counts.has_other_masks |= dropout.other_masks > other_masks
+        self.split_calls += bool(model.latest.flops["split"])
         if not model.latest.flops["split"]:
             counts.is_short = True
-        elif self._calls.trains(module, inputs):
+        elif self._is_counted(module, inputs):
             counts.split += 1
             counts.unforced += not counts.is_forced
         return result

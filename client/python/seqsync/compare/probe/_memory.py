@@ -59,12 +59,12 @@ def used_gpus() -> list[int]:
 
 def leave_out_probe_of_links() -> None:
     def patch(gpu_links: Any) -> None:
-        gpu_links.complete = functools.partial(_uncounted, gpu_links.complete)
+        gpu_links.complete = functools.partial(uncounted, gpu_links.complete)
 
     after_import("seqsync.torch._transport.gpu_links", patch)
 
 
-def _uncounted(function: Callable[..., Any], *args: Any) -> Any:
+def uncounted(function: Callable[..., Any], *args: Any) -> Any:
     """Calls `function`, and leaves the GPU memory that it needs meanwhile out of the peak."""
     end_of(PeakPhase.FORWARD)
     try:

@@ -29,6 +29,7 @@ from seqsync.compare.probe._fits import FitWatch
 from seqsync.compare.probe._graphs import Graphs
 from seqsync.compare.probe._helpers import CallWatch
 from seqsync.compare.probe._names import TensorNames
+from seqsync.compare.probe._outputs import OutputWatch
 from seqsync.compare.probe.checksums import checksum
 from seqsync.compare.probe.projection import project, project_each
 from seqsync.compare.records import (
@@ -70,7 +71,8 @@ class StepRecorder:
         self._names = TensorNames()
         self._buffers = BufferWatch()
         self._fits = FitWatch()
-        self._calls = CallWatch()
+        self._calls = CallWatch(compares_calls=request.follows)
+        self._outputs = OutputWatch(request, self._calls)
         # The graph of a split call shows only this rank's turn, so the plain run alone reads them.
         self._graphs = None if os.environ.get("SEQSYNC_SPLIT") else Graphs()
         self._has_begun_training = False
@@ -91,6 +93,7 @@ class StepRecorder:
         _memory.leave_out_probe_of_links()
         after_import("seqsync.torch._split.calls.fitting_facts", self._fits.install)
         after_import("seqsync.torch._single.calls", self._calls.install)
+        self._outputs.install()
         _patches.accelerate_optimizer.wrap(self._new_optimizer_of_accelerate)
         _patches.accelerate_loaders.wrap(self._outer_batches)
         _patches.sharded_norms.wrap(self._clip_of_fsdp1, self._step_of_deepspeed)
@@ -145,6 +148,7 @@ class StepRecorder:
         result = original(context)
         if torch.is_autocast_enabled(context.device):
             self._autocast_types.add(torch.get_autocast_dtype(context.device))
+            self._outputs.autocast_types.add(torch.get_autocast_dtype(context.device))
         return result
 
     def _backward(self, original: Function, *args: Any, **kwargs: Any) -> object:
@@ -152,6 +156,7 @@ class StepRecorder:
             self._between_steps()
             self._has_new_gradients = True
             self._has_begun_training = True
+            self._outputs.stop()
         _uncompiled(self._before_backward)(args[0] if args else kwargs.get("tensors"))
         self._open_backward_passes += 1
         try:
@@ -209,6 +214,7 @@ class StepRecorder:
         if not self._has_begun_training and not self._batches:
             _memory.end_of(PeakPhase.START)
         self._optimizers.add(optimizer)
+        self._outputs.stop()
         return original(optimizer, *args, **kwargs)
 
     def _wrap_own_steps(self) -> None:
