@@ -14,13 +14,15 @@
 #define BATCH_SHAPE_BYTES 9
 #define BATCH_RECTANGLE_BYTES 16
 #define BATCH_BAND_BYTES 8u
+#define BATCH_SHARE_BYTES 2u /* They come last, so the length gives their number. */
 #define BATCH_WORKLOAD_BYTES 56u
 #define BATCH_HAS_BANDS (UINT32_C(1) << 31)
 #define BATCH_HAS_WORKLOAD (UINT32_C(1) << 30)
-#define BATCH_FLAGS (BATCH_HAS_BANDS | BATCH_HAS_WORKLOAD)
+#define BATCH_HAS_SHARES (UINT32_C(1) << 29)
+#define BATCH_FLAGS (BATCH_HAS_BANDS | BATCH_HAS_WORKLOAD | BATCH_HAS_SHARES)
 
 _Static_assert(BATCH_BYTES_MAX >=
-                   BATCH_HEAD_BYTES + BATCH_WORKLOAD_BYTES +
+                   BATCH_HEAD_BYTES + BATCH_WORKLOAD_BYTES + SEQSYNC_RANKS_MAX * BATCH_SHARE_BYTES +
                        SEQSYNC_SEQUENCES_MAX *
                            (BATCH_SEQUENCE_BYTES + (SEQSYNC_SPACES_N - 2) * BATCH_SHAPE_BYTES) +
                        SEQSYNC_RECTANGLES_MAX * (BATCH_RECTANGLE_BYTES + BATCH_BAND_BYTES),
@@ -29,6 +31,7 @@ _Static_assert(sizeof(struct seqsync_workload) == BATCH_WORKLOAD_BYTES, "it has 
 _Static_assert(SEQSYNC_TOKENS_MAX <= UINT32_MAX, "numbers of tokens fit 4 bytes");
 
 const char batch_no_memory[] = "out of memory for the batch";
+const char batch_other_shares[] = "the batch's share_count must be 0 or the world size";
 
 /* Which optional lists there are: bit s for the masks of space s, and BATCH_FLAGS. */
 static uint32_t lists_of(const struct seqsync_batch *batch)
@@ -37,6 +40,7 @@ static uint32_t lists_of(const struct seqsync_batch *batch)
     uint32_t lists = batch->bands != NULL && batch->rectangle_count > 0 ? BATCH_HAS_BANDS : 0;
 
     lists |= memcmp(&batch->workload, &none, sizeof(none)) != 0 ? BATCH_HAS_WORKLOAD : 0;
+    lists |= batch->share_count > 0 ? BATCH_HAS_SHARES : 0;
     for (uint32_t s = 0; s < SEQSYNC_SPACES_N; s++) {
         lists |= (uint32_t)(batch->masks[s] != NULL) << s;
     }
@@ -53,7 +57,8 @@ static size_t length_of(const struct seqsync_batch *batch, uint32_t lists)
     return BATCH_HEAD_BYTES + ((lists & BATCH_HAS_WORKLOAD) != 0 ? BATCH_WORKLOAD_BYTES : 0u) +
            batch->sequence_count * (BATCH_SEQUENCE_BYTES + BATCH_SHAPE_BYTES * mask_lists(lists)) +
            (size_t)batch->rectangle_count *
-               (BATCH_RECTANGLE_BYTES + ((lists & BATCH_HAS_BANDS) != 0 ? BATCH_BAND_BYTES : 0u));
+               (BATCH_RECTANGLE_BYTES + ((lists & BATCH_HAS_BANDS) != 0 ? BATCH_BAND_BYTES : 0u)) +
+           (size_t)batch->share_count * BATCH_SHARE_BYTES;
 }
 
 size_t batch_bytes(const struct seqsync_batch *batch)
@@ -151,6 +156,9 @@ size_t batch_encode(const struct seqsync_batch *batch, uint8_t *ret_bytes)
         bytes_put(&at, (uint64_t)band_clamp(batch->bands[i].low), 4);
         bytes_put(&at, (uint64_t)band_clamp(batch->bands[i].high), 4);
     }
+    for (uint32_t i = 0; i < batch->share_count; i++) {
+        bytes_put(&at, batch->shares[i], BATCH_SHARE_BYTES);
+    }
     return (size_t)(at - ret_bytes);
 }
 
@@ -168,10 +176,11 @@ static const char *lists_get(const uint8_t *at, uint32_t lists, struct batch_roo
     const size_t band_count = (lists & BATCH_HAS_BANDS) != 0 ? batch->rectangle_count : 0;
 
     batch_room_clear(room);
-    room->sequences = malloc(count * sizeof(struct seqsync_sequence) +
-                             count * mask_lists(lists) * sizeof(struct seqsync_mask_shape) +
-                             batch->rectangle_count * sizeof(struct seqsync_rectangle) +
-                             band_count * sizeof(struct seqsync_band));
+    room->sequences =
+        malloc(count * sizeof(struct seqsync_sequence) +
+               count * mask_lists(lists) * sizeof(struct seqsync_mask_shape) +
+               batch->rectangle_count * sizeof(struct seqsync_rectangle) +
+               band_count * sizeof(struct seqsync_band) + batch->share_count * sizeof(uint32_t));
     if (room->sequences == NULL) {
         return batch_no_memory;
     }
@@ -213,6 +222,11 @@ static const char *lists_get(const uint8_t *at, uint32_t lists, struct batch_roo
             return "an encoded band is not clamped";
         }
     }
+    uint32_t *shares = (void *)(bands + band_count);
+    for (uint32_t i = 0; i < batch->share_count; i++) {
+        shares[i] = (uint32_t)bytes_get(&at, BATCH_SHARE_BYTES);
+        batch->shares = shares;
+    }
     return NULL;
 }
 
@@ -237,6 +251,13 @@ const char *batch_decode(const uint8_t *bytes, size_t length, struct batch_room 
     batch.content_digest = bytes_get(&at, 8);
     if ((lists & ~BATCH_FLAGS) >> SEQSYNC_SPACES_N != 0) {
         return "a batch has masks of a space that there is not";
+    }
+    if ((lists & BATCH_HAS_SHARES) != 0) {
+        const size_t count = (length - length_of(&batch, lists)) / BATCH_SHARE_BYTES;
+        if (count < 1 || count > SEQSYNC_RANKS_MAX) {
+            return "a batch's length does not fit its shares";
+        }
+        batch.share_count = (uint32_t)count;
     }
     if (batch.sequence_count < 1 || batch.sequence_count > SEQSYNC_SEQUENCES_MAX ||
         batch.rectangle_count > SEQSYNC_RECTANGLES_MAX ||

@@ -8,7 +8,9 @@
 #include <seqsync/exchange.h>
 #include <seqsync/types.h>
 
-#define BATCH_BYTES_MAX (128 + SEQSYNC_SEQUENCES_MAX * (25 + 2 * 9) + SEQSYNC_RECTANGLES_MAX * 24)
+#define BATCH_BYTES_MAX                                                                            \
+    (128 + SEQSYNC_SEQUENCES_MAX * (25 + 2 * 9) + SEQSYNC_RECTANGLES_MAX * 24 +                    \
+     SEQSYNC_RANKS_MAX * 2)
 
 /* An error message that names an argument, its value and the valid range. */
 struct batch_why {
@@ -59,6 +61,7 @@ size_t batch_bytes(const struct seqsync_batch *batch);
 size_t batch_encode(const struct seqsync_batch *batch, uint8_t *ret_bytes);
 
 extern const char batch_no_memory[];
+extern const char batch_other_shares[]; /* for a share_count that is not the job's */
 
 /*
  * Decodes untrusted bytes: lists replace those in @room, which *ret_batch then points to. NULL,

@@ -272,12 +272,24 @@ static bool head_ok(struct check *check)
     return true;
 }
 
+static bool shares_ok(struct check *check)
+{
+    const struct seqsync_batch *batch = check->batch;
+    const int64_t most = batch->shares != NULL ? SEQSYNC_RANKS_MAX : 0;
+    bool ok = within(check, "share_count", batch->share_count, 0, most, " (0 if shares is NULL)");
+
+    for (uint32_t i = 0; ok && batch->shares != NULL && i < batch->share_count; i++) {
+        ok = within(check, "one of shares", batch->shares[i], 1, SEQSYNC_SHARE_MAX, "");
+    }
+    return ok;
+}
+
 const char *batch_check(const struct seqsync_batch *batch, struct batch_why *why)
 {
     struct check check = {.batch = batch, .why = why};
     int64_t tokens = 0;
     int64_t context = 0;
-    bool ok = head_ok(&check) && workload_ok(&check);
+    bool ok = head_ok(&check) && shares_ok(&check) && workload_ok(&check);
 
     for (uint32_t i = 0; ok && i < batch->rectangle_count; i++) {
         ok = rectangle_ok(&check, i);

@@ -1,5 +1,6 @@
-/* Answers PlanCalls. The plan takes too little time to leave the loop, and belongs to no step. */
+/* Answers PlanCalls and PlanShares. Those are too quick to leave the loop, and need no step. */
 #include "daemon/driver/driver_private.h"
+#include "daemon/plan/shares.h"
 #include "daemon/plan/turns.h"
 
 #include <seqsync/status.h>
@@ -44,5 +45,31 @@ void driver_plan_calls(struct driver *driver, struct driver_worker *worker,
     planned.groups.len = job->call_count * sizeof(*job->calls);
     answer.body_case = SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_CALLS_PLANNED;
     answer.calls_planned = &planned;
+    driver_worker_send(driver, worker, &answer, NULL, 0);
+}
+
+void driver_plan_shares(struct driver *driver, struct driver_worker *worker,
+                        const Seqsync__Worker__PlanShares *message)
+{
+    Seqsync__Worker__DaemonMessage answer = SEQSYNC__WORKER__DAEMON_MESSAGE__INIT;
+    Seqsync__Worker__SharesPlanned planned = SEQSYNC__WORKER__SHARES_PLANNED__INIT;
+    struct seqsync_device devices[SEQSYNC_RANKS_MAX]; /* the message's bytes are not aligned */
+    uint32_t shares[SEQSYNC_RANKS_MAX];
+    const struct job *job = worker->job;
+
+    if (worker->failed) {
+        return; /* the end of its job is on its way to it */
+    }
+    if (job == NULL || message->devices.len != job->world_size * sizeof(*devices)) {
+        driver_worker_violation(driver, worker, SEQSYNC_ERR_PROTOCOL,
+                                "it asks for shares without one device for each rank of its job");
+        return;
+    }
+    memcpy(devices, message->devices.data, message->devices.len);
+    shares_plan(devices, job->world_size, message->whole_bytes, shares);
+    planned.shares = shares;
+    planned.n_shares = job->world_size;
+    answer.body_case = SEQSYNC__WORKER__DAEMON_MESSAGE__BODY_SHARES_PLANNED;
+    answer.shares_planned = &planned;
     driver_worker_send(driver, worker, &answer, NULL, 0);
 }

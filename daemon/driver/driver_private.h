@@ -202,6 +202,8 @@ struct buffer *driver_buffer_find(const struct driver_worker *worker, uint32_t i
 /* --- driver_calls.c --- */
 void driver_plan_calls(struct driver *driver, struct driver_worker *worker,
                        const Seqsync__Worker__PlanCalls *message);
+void driver_plan_shares(struct driver *driver, struct driver_worker *worker,
+                        const Seqsync__Worker__PlanShares *message);
 
 /* driver_pause.c */
 /* A run that forms while its coordinator closes must not begin a turn. */

@@ -517,6 +517,9 @@ static void worker_on_message(void *ctx, uint32_t handle, const struct worker_pe
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_POLL_PAUSE:
         driver_poll_pause(driver, worker, message->poll_pause);
         return;
+    case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_PLAN_SHARES:
+        driver_plan_shares(driver, worker, message->plan_shares);
+        return;
     case SEQSYNC__WORKER__WORKER_MESSAGE__BODY_PLAN_CALLS:
         driver_plan_calls(driver, worker, message->plan_calls);
         return;

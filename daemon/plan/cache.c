@@ -61,6 +61,8 @@ uint64_t plan_input_digest(const struct plan_input *input, uint64_t batch_digest
     hash_u32(&hash, batch->bands != NULL);
     hash_bytes(&hash, batch->bands,
                batch->bands ? batch->rectangle_count * sizeof(*batch->bands) : 0);
+    hash_u32(&hash, batch->share_count);
+    hash_bytes(&hash, batch->shares, batch->share_count * sizeof(*batch->shares));
     hash_u32(&hash, batch->placement);
     hash_u32(&hash, batch->context_role);
     hash_u64(&hash, batch->seed);

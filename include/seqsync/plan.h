@@ -69,11 +69,22 @@ int seqsync_turns_plan_sizes(struct seqsync_session *session, const struct seqsy
                              struct seqsync_call_group *ret);
 
 /*
+ * Divides a call among ranks of unequal memory or speed. @devices and @ret have an entry for each
+ * rank, and @ret suits seqsync_batch.shares. Each share fits its rank's free memory, if the call
+ * needs @whole_bytes on one rank. Within that limit, the ranks take equally long. If nothing fits,
+ * or with 0 for an unknown size, the shares follow the free memory.
+ *
+ * Not collective, and independent of steps. Errors: INVALID, VERSION, TIMEOUT, DAEMON_LOST.
+ */
+int seqsync_shares_plan(struct seqsync_session *session, const struct seqsync_device *devices,
+                        uint64_t whole_bytes, uint32_t *ret);
+
+/*
  * Joins the samples that each rank's own data loader gave it into the one batch that
  * seqsync_step_begin() needs. *ret has the sequences, masks and rectangles of all ranks in rank
  * order; free it with seqsync_batch_free(). A rank without samples gives a sequence_count of 0.
- * Seed and placement are copied from @own, so all ranks must give the same ones. The ranks'
- * content digests are combined.
+ * Seed and placement are copied from @own, and its shares are borrowed, so all ranks must give the
+ * same ones. The ranks' content digests are combined.
  *
  * @ret_tokens, [world size] or NULL, receives the number of tokens that each rank gave. With these
  * counts, seqsync_all_gather() of the ranks' token ids gives them by global index, and

@@ -232,6 +232,19 @@ static void speeds_title(const struct ctl *ctl, const Seqsync__Admin__Shards *sh
     }
 }
 
+static void shares_title(const struct ctl *ctl, const Seqsync__Admin__Shards *shards,
+                         int64_t tokens)
+{
+    char text[WIDTH] = "";
+
+    for (size_t i = 0; i < shards->n_shards; i++) {
+        const size_t length = strlen(text);
+        snprintf(text + length, sizeof(text) - length, " %.0f%%",
+                 100.0 * (double)shards->shards[i]->tokens / (double)tokens);
+    }
+    title_line(ctl, "the ranks' shares of the tokens:%s", text);
+}
+
 static void plan_title(const struct ctl *ctl, const Seqsync__Admin__Shards *shards)
 {
     const Seqsync__Admin__Job *job = shards->job;
@@ -246,6 +259,9 @@ static void plan_title(const struct ctl *ctl, const Seqsync__Admin__Shards *shar
     }
     title_line(ctl, "plan: %s   %lld tokens in %u sequence%s", shards->strategy, (long long)tokens,
                shards->sequence_count, shards->sequence_count == 1 ? "" : "s");
+    if (shards->by_speed && tokens > 0) {
+        shares_title(ctl, shards, tokens);
+    }
     title_line(ctl, "K/V to this node: %s of %s planned",
                text_bytes(a, sizeof(a), shards->kv_moved_bytes),
                text_bytes(b, sizeof(b), shards->kv_planned_bytes));

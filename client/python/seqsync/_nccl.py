@@ -10,6 +10,7 @@ import os
 from collections.abc import Iterator
 
 _SYSTEM_FILE = "/etc/nccl.conf"
+_ASYNC_ALLOCATOR = "cudaMallocAsync"
 
 
 def _is_configured(name: str) -> bool:
@@ -39,6 +40,19 @@ def order_launches() -> None:
 def survive_lost_ranks() -> None:
     """Has PyTorch only abort a communicator after an error of NCCL, and not the whole process."""
     os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "2")
+
+
+def asks_for_async_allocator(name: str, value: str) -> bool:
+    return name in ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF") and _ASYNC_ALLOCATOR in value
+
+
+def avoid_async_allocator(name: str, value: str) -> None:
+    """Follows the setting of a variable, and keeps PyTorch from choosing cudaMallocAsync.
+
+    With that allocator, PyTorch 2.16 aborts the process as it opens a communicator.
+    """
+    if asks_for_async_allocator(name, value):
+        os.putenv(name, value.replace(_ASYNC_ALLOCATOR, "native"))
 
 
 @contextlib.contextmanager

@@ -123,7 +123,9 @@ void plan_order_init(struct plan_order *order, const struct job *job, const uint
     }
     order->input.token_work = job->token_work;
     allow_loans(job, &order->input);
-    if (order->batch.placement == SEQSYNC_PLACE_MEASURED) {
+    if (order->batch.share_count == job->world_size) {
+        order->input.rank_speeds = order->batch.shares;
+    } else if (order->batch.placement == SEQSYNC_PLACE_MEASURED) {
         memcpy(order->rank_speeds, job->speeds.rank_speeds,
                job->world_size * sizeof(order->rank_speeds[0]));
         order->input.rank_speeds = order->rank_speeds;

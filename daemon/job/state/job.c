@@ -93,6 +93,9 @@ const char *job_check_batch(struct job *job, const uint8_t *bytes, size_t length
     struct seqsync_batch batch;
     const char *why = batch_decode(bytes, length, &room, &batch);
 
+    if (why == NULL && batch.share_count != 0 && batch.share_count != job->world_size) {
+        why = batch_other_shares;
+    }
     if (why == NULL) {
         why = batch_check_exchanges(&batch, job->exchanges, exchange_count, &room.why);
     }

@@ -148,6 +148,53 @@ static int place_zigzag(struct placement *placement, const int64_t *offsets,
     return 0;
 }
 
+/* Pushes the tokens from *@at to @end for @rank. They begin in the sequence *@sequence. */
+static int push_range(struct placement *placement, const int64_t *offsets, uint32_t *sequence,
+                      int64_t *at, int64_t end, uint32_t rank)
+{
+    int r = 0;
+
+    while (r == 0 && *at < end) {
+        const int64_t last = offsets[*sequence + 1];
+        const int64_t stop = end < last ? end : last;
+
+        r = placement_push(placement, *at, stop - *at, *sequence, rank);
+        *at = stop;
+        if (stop == last) {
+            placement->sequence_first[++*sequence] = placement->piece_count;
+        }
+    }
+    return err_trace(r);
+}
+
+/* Cuts the whole batch in the proportions of its shares, or with @is_zigzag each sequence twice. */
+static int place_by_shares(struct placement *placement, const struct seqsync_batch *batch,
+                           const int64_t *offsets, bool is_zigzag)
+{
+    const uint32_t ranks = batch->share_count;
+    const uint32_t chunks = is_zigzag ? 2 * ranks : ranks;
+    int64_t total = 0, at = 0;
+    int r = 0;
+
+    for (uint32_t rank = 0; rank < ranks; rank++) {
+        total += (int64_t)batch->shares[rank] * (is_zigzag ? 2 : 1);
+    }
+    placement->sequence_first[0] = placement->piece_count;
+    for (uint32_t s = 0; r == 0 && s < batch->sequence_count;) {
+        const int64_t first = at;
+        const int64_t tokens = offsets[is_zigzag ? s + 1 : batch->sequence_count] - first;
+        int64_t dealt = 0;
+
+        for (uint32_t c = 0; r == 0 && c < chunks; c++) {
+            const uint32_t rank = c < ranks ? c : 2 * ranks - 1 - c;
+
+            dealt += batch->shares[rank];
+            r = push_range(placement, offsets, &s, &at, first + tokens * dealt / total, rank);
+        }
+    }
+    return err_trace(r);
+}
+
 static int place_whole(struct placement *placement, const struct plan_input *input,
                        const int64_t *offsets)
 {
@@ -185,6 +232,11 @@ int placement_cut(struct placement *placement, const struct plan_input *input,
 {
     const uint32_t count = input->batch->sequence_count;
 
+    if (input->batch->share_count == input->rank_count && how != SEQSYNC_PLACE_GROUPS_OF_4 &&
+        how != SEQSYNC_PLACE_WHOLE) {
+        return err_trace(
+            place_by_shares(placement, input->batch, offsets, how == SEQSYNC_PLACE_ZIGZAG));
+    }
     switch (how) {
     case SEQSYNC_PLACE_GROUPS_OF_4:
         return err_trace(placement_by_groups(placement, input, offsets,

@@ -11,7 +11,7 @@ static int64_t chunks_at_most(int64_t tokens, int64_t chunks)
 }
 
 /* No fewer than the tiles of self-attention through one mask, of a sequence in @cut chunks. */
-static int64_t tiles_of(const struct sight *sight, int64_t cut)
+static int64_t tiles_of(const struct sight *sight, int64_t cut, bool are_equal)
 {
     const struct reach reach = geometry_reach(sight);
     const int64_t chunks = chunks_at_most(sight->tokens, cut);
@@ -19,14 +19,15 @@ static int64_t tiles_of(const struct sight *sight, int64_t cut)
     /* A chunk is at most length + 1 long, and its reach may begin and end inside a chunk. */
     const int64_t met = (reach.before + reach.after) / length + 5;
 
-    return met < chunks ? chunks * met + geometry_blocks(sight)
-                        : geometry_tiles(sight, chunks, chunks);
+    return are_equal && met < chunks ? chunks * met + geometry_blocks(sight)
+                                     : geometry_tiles(sight, chunks, chunks);
 }
 
 int64_t placement_tiles_at_most(const struct plan_input *input, uint32_t placement)
 {
     const struct seqsync_batch *batch = input->batch;
     const bool is_zigzag = placement == SEQSYNC_PLACE_ZIGZAG;
+    const bool are_equal = batch->share_count == 0;
     const int64_t ranks = input->rank_count;
     int64_t total = 0, context_total = 0, tiles = 0;
 
@@ -39,14 +40,15 @@ int64_t placement_tiles_at_most(const struct plan_input *input, uint32_t placeme
     const int64_t context_share = context_total / ranks > 0 ? context_total / ranks : 1;
     for (uint32_t s = 0; s < batch->sequence_count; s++) {
         const struct seqsync_sequence *sequence = &batch->sequences[s];
-        const int64_t cut = is_zigzag ? 2 * ranks : sequence->tokens / share + 2;
+        const int64_t runs = are_equal ? sequence->tokens / share + 2 : ranks;
+        const int64_t cut = is_zigzag ? 2 * ranks : runs;
         const int64_t context_cut = batch->context_role == SEQSYNC_REPLICATED
                                         ? 1
                                         : sequence->context_tokens / context_share + 2;
         for (uint32_t space = 0; space < SEQSYNC_SPACES_N; space++) {
             if (seqsync_space_is_tokens(space) && geometry_has(batch, space)) {
                 const struct sight sight = geometry_sight(batch, space, s);
-                tiles += tiles_of(&sight, cut);
+                tiles += tiles_of(&sight, cut, are_equal);
             }
         }
         tiles += chunks_at_most(sequence->tokens, cut) *

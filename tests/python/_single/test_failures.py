@@ -54,8 +54,10 @@ def test_further_moments_of_a_death_and_ctrl_c(place, machine):
         "dies_before_backward": (3, f"^Error: {KILLED}"),
         "dies_in_backward": (3, f"^Error: {KILLED}"),
         "interrupted": (3, "^KeyboardInterrupt"),
+        "preempted_in_backward": (3, "^RuntimeError: preempted"),
     }
-    check_failures(place, machine, expected)
+    cases = check_failures(place, machine, expected)
+    assert cases["preempted_in_backward"].notes("seconds")[0] < 30
 
 
 @pytest.mark.prerelease

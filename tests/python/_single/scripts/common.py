@@ -122,6 +122,10 @@ def _layouts():
 def main(cases):
     """A case that fails does not hide the failures of later ones."""
     status = 0
+    if os.environ.get("SEQSYNC_SPLIT") and (given := os.environ.get("SHARES")):
+        from seqsync.torch._single import shares
+
+        shares.plan = lambda *_: tuple(json.loads(given))  # as for unlike GPUs, in every call
     for name in sys.argv[2:]:
         print(f"== case {name}", file=sys.stderr, flush=True)
         torch.manual_seed(0)

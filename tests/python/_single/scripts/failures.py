@@ -116,7 +116,7 @@ def interrupted():
     return with_event("in forward", lambda: signal.raise_signal(signal.SIGINT))
 
 
-def preempted_in_hang():
+def preempted_in_hang(moment="in forward"):
     """The handler must run long before the step timeout."""
 
     def on_signal(*_):
@@ -128,7 +128,11 @@ def preempted_in_hang():
             threading.Timer(1, os.kill, [os.getpid(), signal.SIGTERM]).start()
 
     signal.signal(signal.SIGTERM, on_signal)
-    return with_event("in forward", hang)
+    return with_event(moment, hang)
+
+
+def preempted_in_backward():
+    return preempted_in_hang("in backward")
 
 
 def handler_returns():

@@ -217,6 +217,47 @@ def transforms_of_a_hidden_state():
     return gradients(model) | {"slope": slope, "stored": stored}
 
 
+class Given(common.Denoiser):
+    """Runs `function(model, x)` after its first layer."""
+
+    def __init__(self, function):
+        super().__init__()
+        self.function = function
+
+    def forward(self, x):
+        return self.function(self, self.first(x))
+
+
+def step_of(function):
+    model = Given(function)
+    model(common.clip()).square().mean().backward()
+    return gradients(model)
+
+
+def history_in_a_closure():
+    def function(model, x):
+        first, second = (block.out for block in model.blocks)
+        captured = model.blocks[0].norm(x.detach()).tanh()
+        return checkpoints.checkpoint(lambda h: second(first(h) + captured), x, use_reentrant=True)
+
+    return step_of(function)
+
+
+def grad_in_a_checkpoint():
+    def function(model, x):
+        def forces(h):
+            energy = model.blocks[0].out(h).tanh().sum()
+            return model.last(torch.autograd.grad(energy, h, create_graph=True)[0])
+
+        return checkpoints.checkpoint(forces, x, use_reentrant=False)
+
+    return step_of(function)
+
+
+def write_under_vmap():
+    return step_of(lambda _, x: x + torch.vmap(lambda y: (2 * y).relu_())(randn(16)))
+
+
 def tensor_hooks():
     model = Model()
     seen = {}

@@ -12,6 +12,7 @@ call, and may have several kinds of them. So a call begins steps as it meets the
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import weakref
 from collections import Counter
@@ -51,6 +52,8 @@ class Call:
 
     Its autograd graph refers to it, so it must hold no tensor of that graph.
     """
+
+    shares: tuple[int, ...] = ()  # of the ranks, if `single` has GPUs of unequal memory or speed
 
     def __init__(self, context: Context, options: CallOptions = DEFAULT_OPTIONS) -> None:
         self.context = context
@@ -147,6 +150,7 @@ class Call:
                 lengths = checked_sizes("lengths", lengths, 1)
                 runtime.prepare(checks=self.options.weights)
             batch = runtime.jobs.describe(list(lengths), list(masks), [0] * len(masks), placement)
+            batch = dataclasses.replace(batch, shares=self.shares)
             step = runtime.plan_step(batch) if self._steps else runtime.begin_step(batch)
         step.state.call_ref = weakref.ref(self)
         self._steps.append(self.at_end.enter_context(step))

@@ -70,6 +70,10 @@ class Pieces(NamedTuple):
     lengths: Array
 
 
+# The proportions in which the ranks get tokens. It is empty for equal ones.
+Shares = tuple[int, ...]
+
+
 class Runs:
     """The list `values.repeat(lengths)`. No run is empty, and adjacent runs differ."""
 
@@ -96,6 +100,17 @@ class Runs:
         """Returns the list `arange(length) * count // length`."""
         bounds = (np.arange(count + 1) * length + count - 1) // count
         return cls(np.arange(count), np.diff(bounds))
+
+    @classmethod
+    def in_proportion(cls, length: int, shares: Shares) -> Runs:
+        """Cuts as the daemon's contiguous plan does, but leaves none of the runs empty."""
+        count = len(shares)
+        if length < count:
+            return cls.blocks(length, count)
+        total = sum(shares)
+        bounds = (np.cumsum([0, *shares]) * length + total // 2) // total
+        spare = np.clip(bounds - np.arange(count + 1), 0, length - count)
+        return cls(np.arange(count), np.diff(np.maximum.accumulate(spare)) + 1)
 
     @classmethod
     def shares(cls, length: int, count: int) -> Runs:

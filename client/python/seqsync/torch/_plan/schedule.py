@@ -24,6 +24,7 @@ from torch.nn import functional as F
 from seqsync.torch._plan import segments
 from seqsync.torch._plan.indices import Ranges, arange, expand
 from seqsync.torch._plan.mask import Mask
+from seqsync.torch._plan.runs import Runs, Shares
 from seqsync.torch._plan.segments import FAR, VarlenCall
 from seqsync.torch._plan.shapes import Layer
 from seqsync.torch._plan.whole import WholeSequences
@@ -48,6 +49,7 @@ class Plan(NamedTuple):
     context_rows: int  # in cross-attention, of the keys that every rank has
     lengths: Sequence[int] = ()  # of the sequences, in self-attention
     masks: Sequence[Mask] = ()
+    shares: Shares = ()
 
     def counts(self) -> Tensor:
         """Returns the number of tokens of each rank."""
@@ -64,7 +66,7 @@ class Round(NamedTuple):
     calls: list[VarlenCall]
 
 
-def heads_of(layer: Layer, members: int) -> list[tuple[range, range]]:
+def heads_of(layer: Layer, members: int, shares: Shares = ()) -> list[tuple[range, range]]:
     """The query heads and the K/V heads of each member of a head group. Both may be empty.
 
     A member has whole groups of query heads, or a part of one group.
@@ -72,7 +74,10 @@ def heads_of(layer: Layer, members: int) -> list[tuple[range, range]]:
     kv = layer.kv_heads
     group = layer.heads // layer.kv_heads
     if kv >= members:
-        cuts = itertools.pairwise(kv * i // members for i in range(members + 1))
+        bounds = [kv * i // members for i in range(members + 1)]
+        if len(shares) == members:
+            bounds = [0, *itertools.accumulate(Runs.in_proportion(kv, shares).lengths.tolist())]
+        cuts = itertools.pairwise(bounds)
         return [(range(a * group, b * group), range(a, b)) for a, b in cuts]
     found = []
     for head in range(kv):
@@ -181,7 +186,7 @@ def _head_group_sizes(plan: Plan, layer: Layer) -> list[int]:
     on_node = math.gcd(*(len([*run]) for _, run in itertools.groupby(plan.nodes)))
     if layer.cross or layer.split in ("keys", "queries"):
         return [1]
-    if layer.split == "heads":
+    if layer.split == "heads" or plan.shares:  # All K/V might not fit the smallest GPU.
         return [on_node if on_node > 1 else size]
     # Trading heads between nodes moves more bytes, but it keeps the script's kernel.
     across_nodes = [size] if layer.merge_slowdown > MERGE_SLOWDOWN and size > on_node else []
@@ -204,7 +209,7 @@ class Schedule:
         self.same_heads = range(self.member, size, members)  # a rank of each head group
 
         # The all-to-all within the head group
-        self.heads = heads_of(layer, members)
+        self.heads = heads_of(layer, members, plan.shares)
         self.counts: list[int] = plan.counts().view(-1, members)[head_group].tolist()
         _, first, count = plan.chunks[plan.chunks[:, 0] // members == head_group].t()
         queries, order = Ranges(first, count).sort()

@@ -61,6 +61,7 @@ class Batch:
     masks: Sequence[Mask]
     context_lengths: Sequence[int]
     placement: str
+    shares: tuple[int, ...] = ()
 
 
 class Bucket(NamedTuple):

@@ -185,7 +185,8 @@ class SplitCall(Call):
         self.gathered_afterwards = 0  # bytes
         self._exports: list[_Export] = []
         self._memo: dict[Hashable, Any] = {}
-        owner = self.group, self.group.rank, self.group.size  # these change in an elastic job
+        # The rank and the size change in an elastic job.
+        owner = self.group, self.group.rank, self.group.size, self.shares
         if self.runtime.tables.owner != owner or self.runtime.tables.is_full:
             self.runtime.tables = Tables(owner)
         self._tables = self.runtime.tables
@@ -291,11 +292,18 @@ class SplitCall(Call):
         sizes = tuple(shape or [ranks.total])
         return self.table(
             ("placement", ranks.key, sizes, basis),
-            lambda: Placement(self.group, ranks, sizes, basis, self._tables.meter),
+            lambda: Placement(self.group, ranks, sizes, basis, self._tables.meter, self.shares),
         )
 
     def blocks(self, length: int) -> Placement:
-        """Returns the placement that gives each rank an equal range of `length` indices."""
+        """Returns the placement that gives each rank one range of `length` indices: its share."""
+        if not self.shares:
+            return self.equal_blocks(length)
+        return self.table(
+            ("shares", length), lambda: self.placement(Runs.in_proportion(length, self.shares))
+        )
+
+    def equal_blocks(self, length: int) -> Placement:
         return self.table(
             ("blocks", length), lambda: self.placement(Runs.blocks(length, self.group.size))
         )

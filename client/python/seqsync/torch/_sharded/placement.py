@@ -13,6 +13,8 @@ from __future__ import annotations
 import enum
 import functools
 import math
+import operator
+import statistics
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -20,7 +22,7 @@ import numpy as np
 from torch import Tensor
 
 from seqsync.torch._internals.compat import unrecorded
-from seqsync.torch._plan.runs import Integers, Runs, as_array, indices_of, offsets_of
+from seqsync.torch._plan.runs import Integers, Runs, Shares, as_array, indices_of, offsets_of
 from seqsync.torch._plan.tables import Meter
 from seqsync.torch._transport.group import Group
 from seqsync.torch._transport.layout import NOBODY as NOBODY
@@ -48,7 +50,13 @@ class Placement:
     """
 
     def __init__(
-        self, group: Group, runs: Runs, shape: tuple[int, ...], basis: Basis, meter: Meter
+        self,
+        group: Group,
+        runs: Runs,
+        shape: tuple[int, ...],
+        basis: Basis,
+        meter: Meter,
+        shares: Shares = (),
     ) -> None:
         self.runs = runs
         self.shape = shape
@@ -65,7 +73,10 @@ class Placement:
         self.layout = Layout(group, ranges, self.total, meter)
         counts = self.layout.counts
         self.skips_padding = sum(counts) < self.total
-        self.balanced = self.planned or is_balanced(max(counts), sum(counts), group.size)
+        largest: float = max(counts)
+        if shares:  # It counts as the shard of a rank with the mean share.
+            largest = max(map(operator.truediv, counts, shares)) * statistics.mean(shares)
+        self.balanced = self.planned or is_balanced(largest, sum(counts), group.size)
 
         self.count = self.layout.count
         # The sizes of this rank's shard along the split axes.
@@ -142,7 +153,7 @@ def basis_of_parts(*placements: Placement) -> Basis:
     return Basis.JOINT_PLAN if is_joint else Basis.SHAPES
 
 
-def is_balanced(largest: int, total: int, ranks: int) -> bool:
+def is_balanced(largest: float, total: int, ranks: int) -> bool:
     """Whether the `largest` shard exceeds the mean shard by at most a quarter."""
     return 4 * largest * ranks <= 5 * total
 

@@ -31,9 +31,12 @@ Each of these files imports only those above it. Start reading at calls.py and o
     model_code.py       surrounds the model's code in a call and in a recomputation
     checkpoints.py      activation checkpoints
     leader.py           the entry points that `_sharded` hands over to this folder
+    resting.py          gives NCCL's memory back while no model needs it
+    shares.py           divides a call among GPUs of unequal memory or speed
     job.py              starts the job of the script and its helpers, and replaces lost helpers
     decision.py         says whether a call is split
     split_call.py       runs one split call
+    convolutions.py     finds the long calls of convolutional encoders and decoders
     calls.py            finds the script's models and their calls
 
 `seqsync/integrations/split/single.py` starts the helpers, before PyTorch is loaded.

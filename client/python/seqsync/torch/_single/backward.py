@@ -189,6 +189,8 @@ def run_engine(
         raise UnsupportedError(
             "the GradientEdge of a sharded tensor leads only to the script's shard; pass the tensor"
         )
+    if messages.thread.checkpoint:  # All ranks would have to stop in the middle of this pass.
+        messages.thread.checkpoint.never_stop_early()
     has_begun, thread.is_next_begun = thread.is_next_begun, False
     targets, thread.next_targets = list(thread.next_targets), ()
     options = retains_graph, creates_graph, bool(inputs), kwargs["accumulate_grad"]
@@ -200,18 +202,18 @@ def run_engine(
 
 
 def _lead_on_gpu_thread(engine: Callable[..., Any], present: _Pass, run: Callable[[], Any]) -> Any:
-    """The nodes of a second derivative must have the same order as in a helper."""
+    """The nodes that a pass creates must have the same order among the others as in a helper."""
     first_node = compat.next_node_number()
-    is_active = thread.is_active  # The model's own code may call `autograd.grad`.
 
     def lead() -> tuple[Any, int]:
-        gpu_thread.number_nodes_from(first_node if present.creates_graph else 0)
-        with patched(thread, "is_active", is_active):
+        gpu_thread.number_nodes_from(first_node)
+        with patched(thread, "is_active", True), signals.leading():
             return _lead(present, run), compat.next_node_number()
 
-    with signals.watching():
+    # A split call of another thread may need the GPU's thread too, and so must end first.
+    with _exclusive(), signals.watching():
         result, next_node = gpu_thread.run(engine, process.device, lead)
-    gpu_thread.number_nodes_from(next_node if present.creates_graph else 0)
+    gpu_thread.number_nodes_from(next_node)
     return result
 
 
@@ -274,19 +276,29 @@ def begin() -> None:
 @contextlib.contextmanager
 def active() -> Iterator[None]:
     """Surrounds a split call or a backward pass. A daemon's restart waits for its end."""
+    session = process.context.runtime.jobs.current.session
+    hold = Hold(lambda: [session])
+    with _exclusive():
+        try:
+            hold.acquire()
+            with settings.sharing_cores(), signals.watching():
+                yield
+        finally:
+            hold.release()
+
+
+@contextlib.contextmanager
+def _exclusive() -> Iterator[None]:
     if thread.is_active:
         yield
         return
-    session = process.context.runtime.jobs.current.session
-    if not PassCounts.activity.acquire(timeout=session.step_timeout):
+    seconds = process.context.runtime.jobs.current.session.step_timeout
+    if not PassCounts.activity.acquire(timeout=seconds):
         raise Error("TIMEOUT: another thread does not end its split call", "TIMEOUT")
-    hold = Hold(lambda: [session])
     try:
-        hold.acquire()
-        with settings.sharing_cores(), signals.watching(), patched(thread, "is_active", True):
+        with patched(thread, "is_active", True):
             yield
     finally:
-        hold.release()
         PassCounts.activity.release()
 
 

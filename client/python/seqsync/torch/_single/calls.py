@@ -1,7 +1,7 @@
 """Finds the script's models, and takes each of their long calls along its route.
 
-The class of each module that has a stack of layers gets a check before its calls. A hook on all
-modules would slow every layer down. The modules themselves stay as they are.
+The class of each module that has a stack of layers, or that mostly convolves, gets a check before
+its calls. A hook on all modules would slow every layer down. The modules stay as they are.
 """
 
 from __future__ import annotations
@@ -31,13 +31,22 @@ from seqsync.torch._models.layers.module_tree import has_stack, is_stack, is_tra
 from seqsync.torch._sharded.call import MIN_TOKENS, is_bypassed, running
 from seqsync.torch._sharded.interop.entry import entered
 from seqsync.torch._sharded.operators import Kwargs
-from seqsync.torch._single import backward, decision, job, model_code, patches, split_call
+from seqsync.torch._single import (
+    backward,
+    convolutions,
+    decision,
+    job,
+    model_code,
+    patches,
+    split_call,
+)
 from seqsync.torch._single.decision import CallDecision, Model
 from seqsync.torch._single.job import ScriptRun
 from seqsync.torch._single.process import process
 from seqsync.torch._split.calls import parts
 from seqsync.torch._split.decision.fitting import PROMPT_TOKENS
 from seqsync.torch._split.prediction import clips
+from seqsync.torch._split.prediction.clips import Clip
 from seqsync.torch._split.prediction.tokens import is_cache, is_longer_than_prompt
 from seqsync.torch._split.reporting.training import training
 
@@ -50,6 +59,8 @@ class _Thread(threading.local):
 
 _thread = _Thread()
 _models = WeakIdKeyDictionary()  # each with its `Model`, once it has had a long call
+_with_stacks = WeakIdKeyDictionary()  # those of them that have a stack of layers
+_networks = WeakIdKeyDictionary()  # those that mostly convolve, each with its enlargement
 _runs: list[ScriptRun] = []  # that of this process
 
 
@@ -68,11 +79,18 @@ def look_at(built: list[nn.Module], run: ScriptRun) -> None:
     _runs[:] = [run]
     inner = {id(child) for module in built for child in module.children()}
     for root in built:
-        if id(root) in inner or is_stack(root) or not has_stack(root):
+        if id(root) in inner:
+            continue
+        for network in convolutions.networks_in(root):
+            _models.setdefault(network, None)
+            _networks[network] = convolutions.enlargement_of(network)
+            _patches.module_calls(type(network), _call)
+        if is_stack(root) or not has_stack(root):
             continue
         for module in root, *parts.backbones(root):
             if type(module) is not nn.Sequential and parts.has_forward(module):
                 _models.setdefault(module, None)
+                _with_stacks[module] = None
                 _patches.module_calls(type(module), _call)
             if clips.is_video_vae(module):
                 _models.setdefault(module, None)
@@ -160,27 +178,41 @@ def _surroundings(
     training.calls += 1
     if cause := _obstacle(run, module, inputs):
         return _whole(model, cause, warns=not compat.in_backward())
-    if vae_method and not trains(module, inputs):
-        found = decision.decide_for_vae(run, model, module, vae_method, inputs)
+    clip = _long_clip(run, module, vae_method, inputs)
+    if clip and not trains(module, inputs):
+        found = decision.decide_for_vae(run, model, module, vae_method, clip)
     else:
         found = decision.decide(run, model, module, inputs)
     return _on_route(run, model, module, inputs, found)
 
 
 def is_long_call(run: ScriptRun, module: nn.Module, vae_method: str, inputs: Inputs) -> bool:
-    """Returns whether a call is worth a look. A low SEQSYNC_SPLIT_ABOVE asks for short ones too."""
+    """Returns whether a call is worth a look."""
     if run.calls() == "training" and not torch.is_grad_enabled():
         return False
-    tensors = [x for x in inputs.values() if isinstance(x, Tensor)]
+    has_tokens = not vae_method and _has_long_input(run, module, inputs)
+    return bool(has_tokens or _long_clip(run, module, vae_method, inputs)) and not _is_traced()
+
+
+def _long_clip(run: ScriptRun, module: nn.Module, vae_method: str, inputs: Inputs) -> Clip | None:
+    """Describes the call of an encoder or a decoder, if it is worth a look."""
     if vae_method:
-        return clips.clip_in(inputs) is not None and not any(x.is_meta for x in tensors)
+        x = clips.clip_in(inputs)
+        is_real = x is not None and not x.is_meta
+        return clips.describe(module, vae_method == "decode", inputs) if is_real else None
+    if module not in _networks or trains(module, inputs):
+        return None
+    clip, positions = convolutions.describe(inputs, _networks[module]) or (None, 0)
+    return clip if positions > _most_whole_tokens(run) else None
+
+
+def _has_long_input(run: ScriptRun, module: nn.Module, inputs: Inputs) -> bool:
+    """A low SEQSYNC_SPLIT_ABOVE asks for short calls too."""
     own = {name: x for name, x in inputs.items() if not is_cache(name, x)}
-    if _is_decoding(inputs, own):
+    if module not in _with_stacks or _is_decoding(inputs, own):
         return False
     is_long = has_long_input if _most_whole_tokens(run) < PROMPT_TOKENS else is_longer_than_prompt
-    if not is_long(own) or any(x.is_meta for x in tensors) or _is_traced():
-        return False
-    return not parts.is_part_of_frozen_model(module) or trains(module, inputs)
+    return is_long(own) and not any(isinstance(x, Tensor) and x.is_meta for x in inputs.values())
 
 
 def _is_decoding(inputs: Inputs, own: Inputs) -> bool:
@@ -250,6 +282,7 @@ def _on_route(
             yield None
             return
         backward.PassCounts.whole_call = ""
+        decision.divide(model, found)
         _log(model, "is split", found.reason.value, found)
         run.note_split(model.name, run.size())
         if compat.uses_compile() and any(map(compat.is_compiled, tree.modules(module))):
@@ -277,4 +310,7 @@ def _log(model: Model, route: str, cause: str, found: CallDecision | None) -> No
         if found and found.memory:
             need, allowed = (format_size(int(x)) for x in found.memory)
             text += f"; predicted whole: {need}, allowed: {allowed}"
+        if found and found.shares:
+            percents = (f"{100 * x / sum(found.shares):.0f}" for x in found.shares)
+            text += f"; shares: {', '.join(percents)} %"
         print(text, file=sys.stderr, flush=True)

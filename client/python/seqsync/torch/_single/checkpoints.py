@@ -242,6 +242,9 @@ class Recomputation(_Checkpoint):
         hooks = compat.saved_tensors_hooks()
         return hooks is not None and hooks[0] is self._pack
 
+    def never_stop_early(self) -> None:
+        compat.never_stop_early(self.frame())
+
     def count_saved(self) -> int:
         return compat.count_saved(self.frame())
 

@@ -10,8 +10,8 @@ PyTorch does not count a write through `.data`. So the script hashes each kept t
 pass, and drops the copies that differ. Inside a pass it sees every operator, and drops the copies
 of what those write. Each use is hashed too, and the pass raises if all that has missed a write.
 
-A weight that is not kept is sent *early*, if nothing has ever written to its memory inside a pass.
-The same hash at its use checks that. See overlap.py.
+In a forward pass, a weight that is not kept is sent *early*, if nothing has ever written to its
+memory inside a pass. The same hash at its use checks that. See overlap.py.
 """
 
 from __future__ import annotations
@@ -202,7 +202,7 @@ _weights = weakref.WeakKeyDictionary()
 def _is_settled(x: Tensor) -> bool:
     """Returns whether `x` has had its values since the pass began."""
     base = compat.base_of(x)
-    if not isinstance(base, nn.Parameter):
+    if not isinstance(base, nn.Parameter) or compat.in_backward():  # A hook may update it there.
         return False
     storage = x.untyped_storage()
     weight = _weights.setdefault(storage, _Weight(TensorWeakRef(base)))
@@ -213,14 +213,22 @@ def _is_settled(x: Tensor) -> bool:
 
 
 def _settle_weights() -> None:
+    if compat.in_backward():
+        return
     for storage, weight in list(_weights.items()):
         parameter = weight and weight.parameter()
-        if weight and parameter is not None and parameter.untyped_storage() is storage:
+        if weight and parameter is not None and _lies_in(parameter, storage):
             _weights[storage] = weight._replace(writes=compat.write_count(parameter))
         else:
             _weights[storage] = None
-    if _weights:
+    if any(_weights.values()):
+        torch.cuda.synchronize()  # The script may still be writing one on a stream of its own.
         overlap.allow_next()
+
+
+def _lies_in(x: Tensor, storage: torch.UntypedStorage) -> bool:
+    """An offloader may shrink a storage, and fill it again during the call."""
+    return x.untyped_storage() is storage and storage.nbytes() >= x.nbytes
 
 
 def _differ(pairs: Iterable[tuple[Tensor, Tensor]]) -> Tensor:
@@ -255,7 +263,7 @@ def copy_of(x: Tensor) -> OperandCopy:
 def note_writes(tensors: Iterable[Tensor]) -> None:
     """Precedes code that may write to these plain `tensors`."""
     for x in tensors:
-        if type(x) in (Tensor, nn.Parameter) and x.is_cuda and is_dense(x):
+        if type(x) in (Tensor, nn.Parameter) and x.is_cuda and _has_memory(x):
             storage = x.untyped_storage()
             if storage.nbytes() >= Kept.least_bytes:
                 _weights[storage] = None
@@ -263,8 +271,12 @@ def note_writes(tensors: Iterable[Tensor]) -> None:
                     copy.drop()
 
 
+def _has_memory(x: Tensor) -> bool:
+    return is_dense(x) and compat.has_storage(x)
+
+
 def is_plain_memory(x: Tensor) -> bool:
-    return is_dense(x) and not (x.is_conj() or x.is_neg())
+    return _has_memory(x) and not (x.is_conj() or x.is_neg())
 
 
 def may_be_kept(x: Tensor) -> bool:

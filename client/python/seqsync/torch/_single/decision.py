@@ -6,6 +6,7 @@ split and measured. The predictions are those of `_split/prediction`.
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import enum
 import math
@@ -24,7 +25,8 @@ from seqsync.torch._internals import tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.call.cost import Cost
 from seqsync.torch._models.explain.record import RecordedCall, StepRecord
-from seqsync.torch._single import backward, settings
+from seqsync.torch._plan.runs import Shares
+from seqsync.torch._single import backward, copies, settings, shares
 from seqsync.torch._single.job import ScriptRun, SharedJob
 from seqsync.torch._single.process import process
 from seqsync.torch._split.decision.fitting import PROMPT_TOKENS, USABLE
@@ -61,11 +63,13 @@ class Model:
         self.name = type(module).__name__
         self.module = weakref.ref(module)
         self.limits = {False: Limits(module), True: Limits(module)}  # by the use of gradients
-        self.clips = {name: clips.MeasuredClips() for name in clips.PARTS}
+        self.clips = collections.defaultdict[str, clips.MeasuredClips](clips.MeasuredClips)
         self.record = StepRecord(on_end=weakref.WeakMethod(self.explain))
         self.record.warns_of_kernels = False  # alone.py does, and has another remedy.
         self.latest: RecordedCall | None = None
         self.sent_bytes = 0  # of the operands of the latest call that no helper has kept
+        # Without checkpoints, a helper holds the weights until the backward pass.
+        self.saved_bytes = sum(p.nbytes for p in tree.parameters(module))
         self._is_explained = False
 
     def explain(self) -> None:
@@ -106,6 +110,10 @@ class CallDecision:
     measures: bool = False
     tokens: float = math.inf  # the most that the call may have
     memory: tuple[float, float] | None = None  # that it needs whole, and that it may use
+    whole_bytes: float = 0  # that it needs whole, if that is known
+    gradient_bytes: int = 0  # that the script has yet to allocate for the weights
+    calls: int = 1  # that share the free memory until a backward pass
+    shares: Shares = ()
     shape: Shape | None = None
     kind: Hashable = None
     clip: _VaeCall | None = None
@@ -131,14 +139,18 @@ def decide(run: ScriptRun, model: Model, module: nn.Module, inputs: Inputs) -> C
     found.shape = shape
     found.kind = kind
     calls_left = _Training.calls_left() if has_gradients else 1
+    if nearest.demand and nearest.is_in_reach:
+        found.whole_bytes = nearest.demand.bytes_of_whole(nearest.tokens, shape.samples, False)
+    if has_gradients:
+        found.gradient_bytes = sum(p.nbytes for p in weights if p.requires_grad and p.grad is None)
+        found.calls = calls_left
     if (threshold := run.threshold()) is not None:
         found.reason = SplitReason.BELOW_LIMIT if tokens <= threshold else SplitReason.ABOVE_LIMIT
     elif tokens <= PROMPT_TOKENS:
         found.reason = SplitReason.SHORT
     elif nearest.demand and nearest.is_in_reach:
-        missing = sum(p.nbytes for p in weights if p.requires_grad and p.grad is None)
-        free = room.free_bytes(process.device) - missing * has_gradients
-        need = nearest.demand.bytes_of_whole(nearest.tokens, shape.samples, False)
+        free = room.free_bytes(process.device) - found.gradient_bytes
+        need = found.whole_bytes
         found.memory = need, USABLE * free / calls_left
         found.measures = nearest.is_beyond
         fits = need <= USABLE * free / calls_left
@@ -150,7 +162,7 @@ def _if_it_fits(run: ScriptRun, model: Model, found: CallDecision, inputs: Input
     limits = model.limits[found.has_gradients]
     if run.splits_trials and limits.transformer.weights < _TRIAL_WEIGHTS:
         return SplitReason.TRIAL
-    if SharedJob.planner is None or process.script.loss:
+    if SharedJob.planner is None or process.script.loss or not SharedJob.devices:
         return SplitReason.UNMEASURED
     if settings.threads_of_rank() < torch.get_num_threads():  # The script has all cores already.
         return SplitReason.FITS
@@ -163,6 +175,11 @@ def _if_it_fits(run: ScriptRun, model: Model, found: CallDecision, inputs: Input
             limits.transformer, tokens, found.shape.samples, nbytes, limits.operators
         )
     cost = cost._replace(overhead_ns=cost.overhead_ns * passes // 3)
+    # A slow helper takes less work. To the planner, the rest is work that all ranks repeat.
+    rates = [x.rate for x in SharedJob.devices]
+    excess = max(len(rates) * rates[0] / sum(rates) - 1, 0) / (len(rates) - 1)
+    repeated = int(cost.flops * excess)
+    cost = cost._replace(flops=cost.flops - repeated, repeated_flops=cost.repeated_flops + repeated)
     costs = [cost, *[Cost()] * (process.script.size - 1)]
     try:
         ranks, *_ = SharedJob.planner.plan(costs, [True] * len(costs))
@@ -172,11 +189,10 @@ def _if_it_fits(run: ScriptRun, model: Model, found: CallDecision, inputs: Input
 
 
 def decide_for_vae(
-    run: ScriptRun, model: Model, vae: nn.Module, method: str, inputs: Inputs
+    run: ScriptRun, model: Model, vae: nn.Module, method: str, clip: clips.Clip
 ) -> CallDecision:
-    """Decides for `encode` or `decode` without gradients, which have no tokens to count."""
+    """Decides for an encoder or a decoder without gradients, which has no tokens to count."""
     measured = model.clips[method]
-    clip = clips.describe(vae, method == "decode", inputs)
     need = measured.predict(clip)
     free = room.free_bytes(process.device)
     allowed = (USABLE if measured else _FOR_IMAGES) * free
@@ -184,9 +200,27 @@ def decide_for_vae(
     if run.threshold() == 0 or math.isinf(need):
         reason = SplitReason.UNMEASURED if run.threshold() != 0 else SplitReason.ABOVE_LIMIT
     memory = None if math.isinf(need) else (need, allowed)
-    return CallDecision(
-        reason, False, clip not in measured, memory=memory, clip=_VaeCall(measured, clip)
-    )
+    found = CallDecision(reason, False, clip not in measured, memory=memory)
+    found.whole_bytes = 0 if math.isinf(need) else need
+    found.clip = _VaeCall(measured, clip)
+    return found
+
+
+def divide(model: Model, found: CallDecision) -> None:
+    """Chooses the shares of a split call, and the room for the copies that helpers keep."""
+    own, *others = SharedJob.devices
+    helpers = [x._replace(free=x.free + copies.Kept.used) for x in others]
+    saved = model.saved_bytes * found.has_gradients
+    # That may be an overestimate, so it gives a helper no less than the script.
+    frees = [max(x.free - saved, min(x.free, own.free)) for x in helpers]
+    frees.insert(0, own.free - found.gradient_bytes * bool(own.total))
+    pairs = zip(SharedJob.devices, frees, strict=True)
+    devices = [x._replace(free=USABLE * free / found.calls) for x, free in pairs]
+    found.shares = shares.plan(devices, found.whole_bytes)
+    # The script's activations cannot need more than its free memory, and a helper has no others.
+    first, *rest = found.shares or [1] * len(devices)
+    rooms = (x.free - own.free * share / first for x, share in zip(helpers, rest, strict=True))
+    copies.Kept.room = min(rooms)
 
 
 def learn(model: Model, found: CallDecision, call: RecordedCall, allocated: int, sent: int) -> None:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import atexit
 import functools
 import gc
-import math
 import os
-from typing import NamedTuple, Protocol
+from collections.abc import Sequence
+from typing import Protocol
 
 import torch
 from torch import nn
@@ -23,13 +23,12 @@ from seqsync._launching.local_store import LocalStore
 from seqsync.errors import Error, warn
 from seqsync.torch._core import jobs
 from seqsync.torch._core.context import Context
-from seqsync.torch._core.out_of_memory import is_out_of_memory
-from seqsync.torch._single import copies, helper, leader, messages, settings, signals
+from seqsync.torch._single import copies, helper, leader, messages, settings, shares, signals
 from seqsync.torch._single.messages import Latest
 from seqsync.torch._single.orders import order
 from seqsync.torch._single.process import lock, process
 from seqsync.torch._single.settings import OrderModes
-from seqsync.torch._split.prediction import room
+from seqsync.torch._single.shares import Device
 from seqsync.torch._split.prediction.planner import Planner
 from seqsync.torch._split.reporting import sending
 from seqsync.torch._transport import communicator
@@ -55,15 +54,11 @@ class ScriptRun(Protocol):
     def report_overruled(self) -> None: ...
 
 
-class _Memory(NamedTuple):
-    free: float
-    total: float
-
-
 class SharedJob:
     """Holds the script's state of the job."""
 
     planner: Planner | None = None  # while it is open
+    devices: Sequence[Device] = ()  # of all ranks, before the latest split call
     failure = ""  # says why no call is split any more
     environment: dict[str, str] = {}  # as the helpers have it  # noqa: RUF012
 
@@ -101,19 +96,25 @@ def _prepare(run: ScriptRun) -> None:
     if loss := run.helpers.loss:
         warn(f"the script starts new helpers, since {loss}", key="new helpers")
         _replace_helpers(run, without=[])
-    memories = _ask_for_memory(run)
-    while SharedJob.planner is None and (full := _full_gpus(run, memories)):
+    devices = _ask_for_devices(run)
+    while SharedJob.planner is None and (full := _full_gpus(run, devices)):
         warn(f"helpers leave out GPU {', '.join(full)}, since most of that memory is in use")
         _replace_helpers(run, without=full)
-        memories = _ask_for_memory(run)
+        devices = _ask_for_devices(run)
     if SharedJob.planner is None:
         _open(run)
-        memories = _ask_for_memory(run)  # NCCL has taken some.
-    # The script's activations cannot need more than its free memory, and a helper has no others.
-    copies.Kept.room = copies.Kept.used + min(x.free for x in memories) - _memory().free
+        devices = _ask_for_devices(run)  # NCCL has taken some memory.
+    elif process.device.type == "cuda" and not communicator.has_nccl():  # See resting.py.
+        order(_reopen)
+        devices = _ask_for_devices(run)
+    SharedJob.devices = [shares.own_device(), *devices]
 
 
-def _ask_for_memory(run: ScriptRun) -> list[_Memory]:
+def _reopen() -> None:
+    process.group.transport.broadcast_as_ordered(torch.zeros(1, device=process.device))
+
+
+def _ask_for_devices(run: ScriptRun) -> list[Device]:
     if run.helpers is None:
         SharedJob.failure = "no other GPU is allowed and has room"
         raise Error(SharedJob.failure)
@@ -129,30 +130,19 @@ def _ask_for_memory(run: ScriptRun) -> list[_Memory]:
     return messages.ask(seconds, _answer, process.device, news, settings.threads_of_rank())
 
 
-def _answer(device: torch.device, environment: dict[str, str] | None, threads: int) -> _Memory:
+def _answer(device: torch.device, environment: dict[str, str] | None, threads: int) -> Device:
     process.device = device
     if environment is not None:
         settings.adopt_environment(environment)
     if threads != torch.get_num_threads():
         torch.set_num_threads(threads)
-    try:
-        return _memory()
-    except RuntimeError as error:  # CUDA needs memory to start.
-        if not is_out_of_memory(error):
-            raise
-        return _Memory(0, math.inf)
+    return shares.own_device()
 
 
-def _memory() -> _Memory:
-    if process.device.type != "cuda":
-        return _Memory(0, 0)
-    return _Memory(room.exact_free_bytes(process.device), room.size_of_gpu(process.device))
-
-
-def _full_gpus(run: ScriptRun, memories: list[_Memory]) -> list[str]:
-    own = _memory().total
-    pairs = zip(process.script.gpus, memories, strict=True)
-    return [gpu for gpu, (free, total) in pairs if free < _LEAST_ROOM * min(own, total)]
+def _full_gpus(run: ScriptRun, devices: list[Device]) -> list[str]:
+    own = shares.own_device().total
+    pairs = zip(process.script.gpus, devices, strict=True)
+    return [gpu for gpu, x in pairs if x.free < _LEAST_ROOM * min(own, x.total)]
 
 
 def _replace_helpers(run: ScriptRun, without: list[str]) -> None:

@@ -6,6 +6,7 @@ only once. So the answer depends on where a file is, and not on its name: many s
 
 The script may also have patched a library. So the ranks compare the functions that a kernel can
 reach by name, and the helpers get the flags and numbers that those read from global variables.
+They also get the lists of names in the library's global objects, such as its disabled backends.
 """
 
 from __future__ import annotations
@@ -58,6 +59,7 @@ class _Variable(NamedTuple):
     namespace: Mapping[str, Any]
     name: str
     value: Any
+    owner: str = ""  # the path of the object whose attribute it is, unless that is a module
 
 
 class _Comparison(NamedTuple):
@@ -67,7 +69,7 @@ class _Comparison(NamedTuple):
 
     @property
     def is_current(self) -> bool:
-        is_same = all(space.get(name) is value for space, name, value in self.variables)
+        is_same = all(x.namespace.get(x.name) is x.value for x in self.variables)
         return is_same and self.helpers is process.helpers
 
 
@@ -151,7 +153,7 @@ def _import_package(package: str, file: str) -> None:
 
 def _reach(x: Any, module: str) -> Iterator[_Variable]:
     """Yields the functions and scalars that `x` and the functions of its package can name."""
-    pending = [x]
+    pending = [compat.function_of_operator(x) if compat.is_operator(x) else x]
     if isinstance(x, type):
         methods = [_Variable(vars(x), name, vars(x)[name]) for name in _METHODS if name in vars(x)]
         yield from methods
@@ -164,12 +166,12 @@ def _reach(x: Any, module: str) -> Iterator[_Variable]:
             continue
         seen.add(function)
         if _packages.package_of(str(function.__globals__.get("__name__"))) == package:
-            variables = list(_variables_of(function))
+            variables = list(_variables_of(function, package))
             yield from variables
             pending += [variable.value for variable in variables]
 
 
-def _variables_of(function: FunctionType) -> Iterator[_Variable]:
+def _variables_of(function: FunctionType, package: str) -> Iterator[_Variable]:
     """It follows one attribute of a module, as in `F.silu`."""
     names = function.__code__.co_names
     values = (function.__globals__.get(name) for name in names)
@@ -179,6 +181,15 @@ def _variables_of(function: FunctionType) -> Iterator[_Variable]:
             value = namespace.get(name)
             if type(value) in _SCALARS or _function_of(value):
                 yield _Variable(namespace, name, value)
+            elif _packages.package_of(type(value).__module__) == package:
+                yield from _lists_of_names(value, f"{namespace['__name__']}:{name}")
+
+
+def _lists_of_names(owner: object, path: str) -> Iterator[_Variable]:
+    attributes = getattr(owner, "__dict__", {})
+    for name, value in attributes.items():
+        if type(value) in (list, set) and all(type(x) is str for x in value):
+            yield _Variable(attributes, name, value, path)
 
 
 def _function_of(value: Any) -> FunctionType | None:
@@ -200,14 +211,15 @@ def _describe(variables: list[_Variable]) -> dict[tuple[str, str], tuple[str, in
             os.path.realpath(function.__code__.co_filename),
             function.__code__.co_firstlineno,
         )
-        for space, name, value in variables
+        for space, name, value, _ in variables
         if (function := _function_of(value))
     }
 
 
 def _scalars(variables: list[_Variable]) -> list[tuple[str, str, Any]]:
-    scalars = (x for x in variables if type(x.value) in _SCALARS and not x.name.startswith("__"))
-    return [(str(space.get("__name__")), name, value) for space, name, value in scalars]
+    scalars = (x for x in variables if type(x.value) in _SCALARS or x.owner)
+    scalars = (x for x in scalars if not x.name.startswith("__"))
+    return [(x.owner or f"{x.namespace.get('__name__')}:", x.name, x.value) for x in scalars]
 
 
 def _compare(reference: Reference, functions: Any, scalars: list[tuple[str, str, Any]]) -> str:
@@ -218,7 +230,7 @@ def _compare(reference: Reference, functions: Any, scalars: list[tuple[str, str,
         return f"helpers cannot import {reference.module} ({type(error).__name__}: {error})"
     if other := sorted({name for (_, name), _ in own.items() ^ functions.items()}):
         return f"the script has replaced {other[0]}, which {reference.name} calls"
-    for module, name, value in scalars:
-        if module in sys.modules:
-            setattr(sys.modules[module], name, value)
+    for path, name, value in scalars:
+        if path.partition(":")[0] in sys.modules:
+            vars(pkgutil.resolve_name(path))[name] = value
     return ""

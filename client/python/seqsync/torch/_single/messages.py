@@ -94,6 +94,7 @@ def send(
     Latest.modes = modes
     Latest.kernels = kernels
     numbers = [freed.popleft() for _ in range(len(freed))]
+    process.messages += 1
     process.script.send(int(kind), new_modes, new_kernels, process.next_number, numbers, data)
 
 

@@ -48,6 +48,7 @@ class _Operand(NamedTuple):
 
 class Sent:
     nbytes = 0  # so far, without those that the helpers have kept
+    saved_bytes = 0  # so far, of the operands that autograd may have saved
 
 
 class _Thread(threading.local):
@@ -90,6 +91,7 @@ def _send(
         if not x.is_contiguous():
             vars(values)[_ORIGINAL] = x.detach()  # as long as autograd keeps `values`
         weight = TensorWeakRef(x) if isinstance(x, nn.Parameter) else _nothing
+        Sent.saved_bytes += values.nbytes
         _note(_Operand(TensorWeakRef(values), Form.of(values), copy, weight))
     return _enter(x if has_gradient else None, values, number_of(copy) if copy else None)
 

@@ -33,7 +33,7 @@ class _State:
 
 @functools.cache
 def _stream() -> torch.cuda.Stream:
-    return torch.cuda.Stream(process.device)  # type: ignore[no-untyped-call]
+    return torch.cuda.Stream(process.device)
 
 
 def allow_next() -> None:

@@ -32,6 +32,7 @@ class _Process:
     device = torch.device("cpu")  # on which the ranks compute
     helpers: Helpers | None = None  # only in the script
     channel: Channel | None = None  # only in a helper
+    messages = 0  # that the script has sent
     orders = 0  # so far in this job
     layouts = 0  # a hash of the layouts of their results, which the ranks compare
     next_number = 0

@@ -13,8 +13,12 @@ import signal
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Iterator
+from types import FrameType
 
+from seqsync import _packages
+from seqsync._patching import patched
 from seqsync.torch._single.process import process
 from seqsync.torch._transport import communicator
 
@@ -28,6 +32,7 @@ class _Received:
     since = 0.0  # when that has last changed
     scripts_descriptor = -1  # which must learn of each signal too, as asyncio's
     is_watched = False
+    leader = 0  # the thread that runs the pass for the main one
     lock = threading.Lock()
 
 
@@ -56,6 +61,18 @@ def watching() -> Iterator[None]:
         _Received.position = None
 
 
+def leading() -> contextlib.AbstractContextManager[None]:
+    """Surrounds a pass on another thread. The main thread then sleeps, and runs no handler."""
+    return patched(_Received, "leader", threading.get_ident())
+
+
+def _waits_in_seqsync(frames: Iterator[FrameType]) -> bool:
+    """Takes a stack from the top. The script's own hook may be slow without any fault."""
+    packages = (_packages.package_of(str(x.f_globals.get("__name__"))) for x in frames)
+    others = (x for x in packages if x != "torch" and x not in sys.stdlib_module_names)
+    return next(others, None) == "seqsync"
+
+
 def _read() -> None:
     reader, _ = _pipe()
     with _Received.lock, contextlib.suppress(OSError):
@@ -71,10 +88,15 @@ def find_stall() -> str | None:
     if not _Received.is_watched:
         return None
     _read()
-    if not (_Received.name and (collectives := communicator.unfinished())):
+    if not _Received.name:
         return None
-    frame = sys._current_frames()[threading.main_thread().ident or 0]
-    position = collectives, id(frame), frame.f_lasti
+    frames = sys._current_frames()
+    collectives = communicator.unfinished()
+    leader = traceback.walk_stack(frames[ident]) if (ident := _Received.leader) in frames else ()
+    if not (collectives or _waits_in_seqsync(x for x, _ in leader)):
+        return None
+    frame = frames[threading.main_thread().ident or 0]
+    position = collectives, process.messages, id(frame), frame.f_lasti
     if position != _Received.position:
         _Received.position = position
         _Received.since = time.monotonic()

@@ -21,6 +21,7 @@ from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.call import outputs
 from seqsync.torch._models.explain.record import RecordedCall, StepRecord
+from seqsync.torch._plan.runs import Shares
 from seqsync.torch._sharded.call import OUTPUT, running, source_line
 from seqsync.torch._sharded.interop import grids, xformers
 from seqsync.torch._sharded.kernels import python_functions
@@ -28,7 +29,7 @@ from seqsync.torch._sharded.reporting.activations import measuring
 from seqsync.torch._sharded.semantics import views
 from seqsync.torch._sharded.tensor import Sharded, local_template
 from seqsync.torch._sharded.unseen_writes import UnseenWrites, is_saved_result
-from seqsync.torch._single import alone, backward, copies, decision, model_code, operands
+from seqsync.torch._single import alone, backward, copies, decision, model_code, operands, resting
 from seqsync.torch._single.decision import CallDecision, Model
 from seqsync.torch._single.orders import order, publish
 from seqsync.torch._single.process import has_number, process, register
@@ -47,7 +48,10 @@ class OrderedCall(RecordedCall):
 
     is_ordered = True
 
-    def __init__(self, work_per_token: int, vocabulary: int, has_gradients: bool) -> None:
+    def __init__(
+        self, work_per_token: int, vocabulary: int, has_gradients: bool, shares: Shares
+    ) -> None:
+        self.shares = shares
         super().__init__(process.context, _OPTIONS, StepRecord())
         self.vocabulary = vocabulary
         self.has_gradients = has_gradients
@@ -101,11 +105,12 @@ def run(
     python_functions.install()
     helpers = process.script
     allocated = allocator_bytes(process.device, "allocated")
-    sent = operands.Sent.nbytes
+    sent, saved = operands.Sent.nbytes, operands.Sent.saved_bytes
     measurement = model.record.measurement(module, _OPTIONS._replace(must_measure=found.measures))
     with backward.active(), patched(measuring, "current", measurement):
         copies.drop_changed()
-        call = order(OrderedCall, _work_per_token(module), _vocabulary(module), found.has_gradients)
+        sizes = _work_per_token(module), _vocabulary(module)
+        call = order(OrderedCall, *sizes, found.has_gradients, found.shares)
         call.most_whole_tokens = most_whole_tokens
         call.record_in(model.record)
         try:
@@ -133,6 +138,9 @@ def run(
         call.footprint = model.record.add_activations(measurement, results)
     allocated = allocator_bytes(process.device, "allocated") - allocated
     decision.learn(model, found, call, allocated, operands.Sent.nbytes - sent)
+    if found.has_gradients:
+        model.saved_bytes = operands.Sent.saved_bytes - saved
+    resting.note_split(module)
     return result
 
 

@@ -32,7 +32,8 @@ class _OfScript(Box):
 def split_tables(args: Any, kwargs: Kwargs) -> tuple[Any, Kwargs]:
     """Takes the arguments of a pointwise operator."""
     tensors = tensors_in((args, kwargs), [])
-    tables = [x for x in tensors if type(x) is Tensor and x.nbytes >= copies.Kept.least_bytes]
+    plain = (x for x in tensors if type(x) is Tensor and copies.is_plain_memory(x))
+    tables = [x for x in plain if x.nbytes >= copies.Kept.least_bytes]
     like = next(filter(is_split, tensors), None) if tables else None
     if like is None or len(like.axes) != 1 or like.is_stale:
         return args, kwargs
@@ -50,7 +51,7 @@ def split_tables(args: Any, kwargs: Kwargs) -> tuple[Any, Kwargs]:
 
 
 def _has_rows(x: Tensor, axis: int, tokens: int) -> bool:
-    if x.requires_grad or x.device != process.device or not copies.is_plain_memory(x):
+    if x.requires_grad or x.device != process.device:
         return False
     is_table = x.ndim >= -axis and x.shape[axis] == tokens and all(x.stride())
     return is_table and not copies.may_be_kept(x)

@@ -148,6 +148,7 @@ class Communicators:
         self._given = given
         self._is_world = is_world
         self._needs_network = needs_network  # for any communicator of NCCL in this process
+        self._openings = 0  # The store keeps the keys of earlier ones.
         self._opened: dict[tuple[range, str], Communicator] = {}
 
     @property
@@ -162,6 +163,11 @@ class Communicators:
         if (ranks, purpose) not in self._opened:
             self._opened[ranks, purpose] = self._open(ranks, purpose)
         return self._opened[ranks, purpose]
+
+    def forget_backends(self) -> None:
+        """Makes the next use of each communicator open a new one. Collective."""
+        self._opened.clear()
+        self._openings += 1
 
     def is_open(self, ranks: range, purpose: str) -> bool:
         return (ranks, purpose) in self._opened
@@ -212,7 +218,8 @@ class Communicators:
         in_run = range(session.first_rank + ranks[0], session.first_rank + ranks.stop, ranks.step)
         key = self.device.type, in_run, purpose
         if key not in _backends:
-            store = PrefixStore(f"{purpose} {ranks[0]} {ranks[-1]} {ranks.step}", self._store)
+            name = f"{purpose} {ranks[0]} {ranks[-1]} {ranks.step} {self._openings}"
+            store = PrefixStore(name, self._store)
             rank = ranks.index(self.rank)
             is_local = len({self._networks[x] for x in ranks}) == 1
             timeout = _timeout(session)
@@ -385,6 +392,20 @@ def abort_all() -> None:
     deadline = time.monotonic() + _ABORT_SECONDS
     for thread in threads:
         thread.join(max(deadline - time.monotonic(), 0))
+    nccl_bytes.clear()
+
+
+def has_nccl() -> bool:
+    return any(device_type == "cuda" for device_type, *_ in _backends)
+
+
+def close_nccl() -> None:
+    """Frees NCCL's memory, while no GPU of any rank has a collective ahead. Collective."""
+    for links in filter(None, _open.values()):
+        if links.device.type == "cuda":
+            links.forget_backends()
+    for backend in _take_nccl_backends():
+        compat.abort(backend)
     nccl_bytes.clear()
 
 

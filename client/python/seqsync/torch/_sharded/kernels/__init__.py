@@ -17,6 +17,7 @@ The other files and the folders have the entries. Importing them fills the table
 """
 
 from seqsync.torch._sharded.kernels import attention as attention
+from seqsync.torch._sharded.kernels import comfy_kitchen as comfy_kitchen
 from seqsync.torch._sharded.kernels import deepspeed as deepspeed
 from seqsync.torch._sharded.kernels import liger as liger
 from seqsync.torch._sharded.kernels import linear as linear

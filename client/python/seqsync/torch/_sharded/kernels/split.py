@@ -133,7 +133,8 @@ def _deal(call: SplitCall, groups: int, length: int) -> Placement:
     """Deals `length` indices in equal `groups`. If these are few, the last ranks get none."""
 
     def deal() -> Placement:
-        ranks = Runs.blocks(groups, min(call.group.size, groups))
+        are_few = groups < call.group.size
+        ranks = Runs.blocks(groups, groups) if are_few else call.blocks(groups).runs
         return call.placement(ranks.stretch(length // groups))
 
     return call.table(("groups", groups, length), deal)

@@ -110,7 +110,7 @@ def _choose_share(call: SplitCall, q: Tensor, mask: compat.FlexMask) -> _Share |
 
 
 def _range_of(call: SplitCall, axis: int, length: int) -> _Share:
-    placement = call.blocks(length)
+    placement = call.equal_blocks(length)  # which keep the heads of queries and keys together
     assert placement.first is not None
     return _Share(axis, placement, placement.first)
 
@@ -127,7 +127,7 @@ def _local_keys(call: SplitCall, x: Tensor, q: Tensor, share: _Share) -> Any:
         repeats = heads // x.shape[HEADS]
         if repeats > 1:
             x = x.unsqueeze(2).expand(-1, -1, repeats, -1, -1).flatten(1, 2)
-    return to_local(x, (share.axis,), call.blocks(x.shape[share.axis]))
+    return to_local(x, (share.axis,), call.equal_blocks(x.shape[share.axis]))
 
 
 def _with_whole_index(function: Function, share: _Share, leading: int = 0) -> Function:
