@@ -67,7 +67,9 @@ def test_the_limit_and_the_report(place, machine):
 
 @on(CPUS, GPUS, FOUR_GPUS)
 def test_seqctl_shows_the_split_calls(place, machine):
-    process, _ = start(place, machine, f"single:{machine.size}", "failures.py", "waiting")
+    shares = [3] + [1] * (machine.size - 1)
+    split = f"single:{machine.size}"
+    process, _ = start(place, machine, split, "failures.py", "waiting", SHARES=shares)
     assert line(process) == "trained"
     (socket,) = place.tmp.glob("seqsync-*/seqsync.sock")
 
@@ -80,7 +82,8 @@ def test_seqctl_shows_the_split_calls(place, machine):
     name, state, _, ranks, *figures = row.split()
     assert (state, ranks) == ("running", str(machine.size))
     assert "100%" in figures  # of the batches were split
-    rows = re.findall(r"^ +(\d+) ", ask("shards", name), re.M)
-    assert rows == list(map(str, range(machine.size)))
+    shown = ask("shards", name)
+    assert re.findall(r"^ +(\d+) ", shown, re.M) == list(map(str, range(machine.size)))
+    assert f"shares of the tokens: {300 // sum(shares)}% " in shown
     process.stdin.write(b"0\n")
     finish(process)

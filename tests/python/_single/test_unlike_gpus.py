@@ -42,12 +42,13 @@ def test_a_card_of_8_gib_helps_one_of_24(place):
     (place.folder / "sitecustomize.py").write_text(SMALL_HELPER)
     place.environment["PYTHONPATH"] += f":{place.folder}"
     settings = mock_gpu.settings(without_values=1, longest_index=1_000_000, memory_mib=24 << 10)
+    settings["PYTORCH_CUDA_ALLOC_CONF"] = "expandable_segments:True"  # as the guide advises
     plain = run(place, GPUS, "unlike_gpus.py", "long_clip", split="", **settings)
     assert len(plain.cases["long_clip"].notes("error")) == 2
     case = run(place, GPUS, "unlike_gpus.py", "long_clip", **settings).cases["long_clip"]
     assert not case.notes("error")
     first, second = map(int, re.findall(r"; shares: (\d+), \d+ %", case.log))
-    assert min(first, second) >= 70  # The third clip fits with equal shares.
+    assert min(first, second) > 60  # Only the third clip fits with equal shares.
     assert case.splits == 3
 
 

@@ -4,6 +4,8 @@ import re
 
 # These mix no axis, so only the term of their result can be wrong.
 ELEMENTWISE = (
+    "comfy_kitchen::dequantize_fp8-0",
+    "comfy_kitchen::quantize_fp8-0",
     "geglu.LigerGELUMulFunction-0",
     "kl_div.LigerKLDivLossFunction-0",
     "modeling_bloom.GeLUFunction-0",

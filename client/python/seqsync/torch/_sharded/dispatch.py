@@ -227,6 +227,8 @@ def _run(
                 return op.run(op.call.watch_export(op.name, full_tensor(x).clone()))
             views.make_whole(x)
 
+    if rule and rule.kind == "pointwise" and _has_filled_out(op, operands):
+        return op.kwargs["out"]
     may_use_rule = op.kwargs.get("out") is None and (has_shards or may_split())
     if not may_use_rule:
         rule = _disabled(rule)
@@ -236,6 +238,18 @@ def _run(
     if signature:
         decisions.remember(op, signature, operands, outcome)
     return outcome.result
+
+
+def _has_filled_out(op: Op, operands: list[Tensor]) -> bool:
+    """Keeps the `out` of a pointwise operator split, unless PyTorch would resize it or raise."""
+    out = op.kwargs.get("out")
+    if not is_split(out) or (torch.is_grad_enabled() and any(x.requires_grad for x in operands)):
+        return False
+    result = op.func(*op.args, **{name: x for name, x in op.kwargs.items() if name != "out"})
+    fits = (result.shape, result.dtype, result.device) == (out.shape, out.dtype, out.device)
+    if fits:
+        out.copy_(result)
+    return fits
 
 
 _NOTHING_IS_SPLIT = object()

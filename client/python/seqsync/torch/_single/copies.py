@@ -111,6 +111,8 @@ class OperandCopy:
         nbytes = memory_of(values).nbytes
         if call is None or not x.is_cuda or nbytes < Kept.least_bytes:
             return Delivery.SEND
+        if not x.untyped_storage().resizable():  # Its owner may write or unmap it, unseen.
+            return Delivery.SEND
         is_trained = x.requires_grad and call.has_gradients
         if not is_trained and nbytes <= Kept.room - Kept.used:
             return Delivery.KEEP

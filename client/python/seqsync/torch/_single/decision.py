@@ -66,6 +66,7 @@ class Model:
         self.clips = collections.defaultdict[str, clips.MeasuredClips](clips.MeasuredClips)
         self.record = StepRecord(on_end=weakref.WeakMethod(self.explain))
         self.record.warns_of_kernels = False  # alone.py does, and has another remedy.
+        self.token_share = 0.0  # the largest so far, since a step cache skips layers in some calls
         self.latest: RecordedCall | None = None
         self.sent_bytes = 0  # of the operands of the latest call that no helper has kept
         # Without checkpoints, a helper holds the weights until the backward pass.
@@ -169,7 +170,7 @@ def _if_it_fits(run: ScriptRun, model: Model, found: CallDecision, inputs: Input
     assert found.shape
     passes = 3 if found.has_gradients else 1  # with the recomputation or the gradients
     nbytes = passes * model.sent_bytes + sum(x.nbytes for x in tensors_of(inputs).values())
-    tokens = limits.token_share * found.tokens
+    tokens = model.token_share * found.tokens
     with torch.set_grad_enabled(found.has_gradients):
         cost = cost_of_turn(
             limits.transformer, tokens, found.shape.samples, nbytes, limits.operators
@@ -235,5 +236,6 @@ def learn(model: Model, found: CallDecision, call: RecordedCall, allocated: int,
     limits = model.limits[found.has_gradients]
     with patched(process.context, "module", model.module()):
         limits.add(found.kind, found.shape, call, 0, False, call.group.size)
+        model.token_share = max(model.token_share, limits.token_share)
         if found.measures:
             limits.add_memory(found.kind, found.shape, call, allocated)

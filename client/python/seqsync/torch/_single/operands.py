@@ -30,7 +30,6 @@ from seqsync.torch._sharded.tensor import Sharded, entries
 from seqsync.torch._single import backward, copies, messages, overlap
 from seqsync.torch._single.copies import Delivery, Form, OperandCopy
 from seqsync.torch._single.process import lock, number_of, process
-from seqsync.torch._transport.group import register_hook
 
 Transfer = Callable[[], Tensor]  # sends an operand, and returns what the script computes with
 
@@ -159,15 +158,15 @@ def send_again_before(result: object) -> None:
         for local in entries(y) if type(y) is Sharded else [y]:
             # A later write to the base would replace the node of a view.
             new = next(filter(_is_new, (compat.base_of(local), local)), None)
-            if new is not None:
-                register_hook(new, hook)
+            if new is not None and new.grad_fn:  # A tensor's hook would also run where a pass ends.
+                new.grad_fn.register_prehook(hook)
 
 
 def _is_new(x: Tensor) -> bool:
     return x.grad_fn is not None and compat.node_number(x.grad_fn) >= _thread.first_node
 
 
-def _send_again(order: int, operands: list[_Operand], latest_pass: list[int], _: Tensor) -> None:
+def _send_again(order: int, operands: list[_Operand], latest_pass: list[int], _: object) -> None:
     if latest_pass[0] == backward.PassCounts.begun:
         return
     latest_pass[0] = backward.PassCounts.begun

@@ -15,8 +15,9 @@ import torch
 from torch import Tensor
 
 from seqsync.errors import warn
+from seqsync.torch._internals import compat
 from seqsync.torch._sharded.call import SplitCall, source_line
-from seqsync.torch._sharded.operators import Op
+from seqsync.torch._sharded.operators import Op, each_tensor, rule, tensors_in
 from seqsync.torch._sharded.semantics import geometry
 from seqsync.torch._sharded.tensor import Sharded, SplitTensor, from_local, full_tensor, is_split
 from seqsync.torch._transport.group import linear_map
@@ -51,6 +52,22 @@ def convert(op: Op) -> object:
         return narrowed(op.call, x, local)
     if not is_float8(local.dtype) and local.requires_grad:
         local = _widened(op.call, x.local, local)
+    return from_local(op.call, local, x.axes, x.placement)
+
+
+@rule(compat.SCALED_MM, "own")
+def scaled_product(op: Op) -> object:
+    """Multiplies the local rows, if all rows have one scale."""
+    x = op.args[0]
+    if not is_split(x) or x.axes != (0,) or 0 in x.placement.layout.counts:
+        return NotImplemented
+    if any(scale.numel() > 1 for scale in tensors_in([op.get(2, "scale_a")], [])):
+        return NotImplemented
+    others, options = each_tensor((op.args[1:], op.kwargs), full_tensor)
+    local = op.func(x.local, *others, **options)
+    if not isinstance(local, Tensor):  # PyTorch 2.4 also returns the largest of all values.
+        return NotImplemented
+    op.flops = 2 * x.numel() * local.shape[1]
     return from_local(op.call, local, x.axes, x.placement)
 
 

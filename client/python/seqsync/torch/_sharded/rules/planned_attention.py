@@ -50,6 +50,7 @@ from seqsync.torch._sharded.tensor import (
 from seqsync.torch._transport.memory import upload
 
 _DTYPES = torch.float32, torch.bfloat16, torch.float16
+_JOINED_BYTES_MAX = 256 << 20  # of a shard of Q
 _HEAD_DIM_MAX = 1024
 _LOWERED_MAX = 1e8  # its root fits float16, and kernels still round such a product safely
 
@@ -319,9 +320,11 @@ class _Layer:
 
 
 def _move_to_plan(route: PlannedAttention, operands: Sequence[Tensor]) -> Sequence[Tensor]:
-    """Moves the rows of Q, K and V. On GPUs, one collective is worth the copy that joins them."""
+    """Moves the rows of Q, K and V. On GPUs, one collective is worth a small copy of all three."""
+    q = operands[0]
     are_alike = len({(x.dtype, x.shape[2]) for x in operands}) == 1
-    if not (operands[0].is_cuda and are_alike):
+    nbytes = max(route.source.counts) * q.shape[1:].numel() * q.itemsize
+    if not (q.is_cuda and are_alike and nbytes <= _JOINED_BYTES_MAX):
         return [route.source.move(rows, route.layout) for rows in operands]
     joined = route.source.move(torch.cat([*operands], 1), route.layout)
     return torch.split(joined, [x.shape[1] for x in operands], 1)
