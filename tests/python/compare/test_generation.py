@@ -36,10 +36,13 @@ def compare(start, finish):
 @pytest.mark.cases(prerelease=["mock GPUs"])
 @pytest.mark.parametrize("under", [[], [MOCK_GPUS]], ids=["CPUs", "mock GPUs"])
 def test_each_call_is_compared_although_the_sampler_amplifies_rounding(compare, place, under):
+    place.environment["CUDA_VISIBLE_DEVICES"] = "0,1" if under else ""
     output = compare(status=0, under=under)
+    assert ("peak GPU memory" in output) == bool(under)
     assert "SAME: 6 split call(s) have the outputs of whole calls on the same inputs" in output
     assert re.search(r"memory of the script \d\S* \w+ \d.* memory of the helper - \d", output)
-    assert "warning" not in output and "has written" not in output
+    assert "warning" not in output
+    assert under or "has written" not in output  # The mock has a file of its own.
 
     plain, split = report_in(place)["runs"]
     assert plain["peak_bytes"] and split["script_peak_bytes"] and split["helpers"]

@@ -22,6 +22,7 @@ from torch.nn import functional as F
 from seqsync.compare import measures, records
 from seqsync.compare.probe import _rounding
 from seqsync.compare.probe.recorder import StepRecorder
+from seqsync.compare.records import ProbeRequest
 from seqsync.compare.runs import CommandRun, Ending
 from seqsync.compare.verdict import VerdictKind, judge
 
@@ -83,7 +84,7 @@ def train(job, seed, precision, fault=None):
 def verdicts(folder, wrapper, cases, device="cpu"):
     """Each case has a seed, a precision, and the fault of its split run."""
     gc.freeze()  # The probe then searches only the new objects.
-    recorder = StepRecorder(None)
+    recorder = StepRecorder(ProbeRequest("", 0, 0))
     recorder.install()
 
     def run(name, *case):

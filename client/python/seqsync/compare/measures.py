@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from seqsync._messages import format_size
+from seqsync.compare.records import PRECISIONS as PRECISIONS
 from seqsync.compare.records import (
     AutoChoices,
     BuffersOfStep,
@@ -17,9 +18,9 @@ from seqsync.compare.records import (
     RankRecord,
     SplitModel,
 )
+from seqsync.compare.records import difference as difference
 from seqsync.compare.runs import CommandRun
 
-PRECISIONS = "bfloat16", "float16", "tf32", "float32", "float64"  # from the lowest
 _BUFFER_NORM_MIN = 0.01  # the mean of normalized features consists only of rounding errors
 size_text = format_size
 _Process = TypeVar("_Process", bound=RankRecord | HelperRecord)
@@ -59,20 +60,6 @@ def steps_of(run: CommandRun) -> list[StepOfRun]:
             )
         )
     return steps
-
-
-def difference(reference: Projection, other: Projection, least_norm: float = 0) -> float:
-    """Returns the norm of the difference over that of `reference`. It is NaN if that is."""
-    if len(reference) != len(other):
-        return math.inf
-    norm = math.hypot(*reference)
-    if not math.isfinite(norm):
-        return math.nan
-    norm = max(norm, least_norm)
-    distance = math.dist(reference, other)
-    if not math.isfinite(distance) or (distance and not norm):
-        return math.inf
-    return distance / norm if norm else 0.0
 
 
 def buffer_differences(plain: CommandRun, other: CommandRun, index: int) -> dict[str, float]:

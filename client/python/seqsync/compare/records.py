@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 import os
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -15,8 +16,23 @@ import numpy as np
 REQUEST_VARIABLE = "_SEQSYNC_COMPARE"  # seqsync.pth has this name too
 PROBE_MARK = "has-probe"  # a file, which says that some process of the run is being watched
 CALLS = "calls"  # begins the name of the record of a script that does not train
+PRECISIONS = "bfloat16", "float16", "tf32", "float32", "float64"  # from the lowest
 
 Projection = list[float]  # of many tensors; see probe/projection.py
+
+
+def difference(reference: Projection, other: Projection, least_norm: float = 0) -> float:
+    """Returns the norm of the difference over that of `reference`. It is NaN if that is."""
+    if len(reference) != len(other):
+        return math.inf
+    norm = math.hypot(*reference)
+    if not math.isfinite(norm):
+        return math.nan
+    norm = max(norm, least_norm)
+    distance = math.dist(reference, other)
+    if not math.isfinite(distance) or (distance and not norm):
+        return math.inf
+    return distance / norm if norm else 0.0
 
 
 class Variant(NamedTuple):

@@ -51,11 +51,14 @@ def text(
     if verdict.files:
         parts[-1].append(f"  {files.first_of(verdict.files)}")
     measured = _measured(runs, judged)[-1]
-    if models := measures.auto_choices(measured):
+    models = measures.auto_choices(measured)
+    if measured.calls and any(model.fitting_batches for model in models):
+        parts[-1].append(
+            f"The peak is that of forced splits; {measured.single} may split fewer calls."
+        )
+    elif models and not measured.calls:
         sentences = [
-            "The peak is that of forced splits"
-            if measured.calls
-            else "The peak and the time are those of forced turns",
+            "The peak and the time are those of forced turns",
             *(_auto_sentence(model, measured.single or "auto") for model in models),
         ]
         parts[-1] += _wrapped(". ".join(sentences) + ".")

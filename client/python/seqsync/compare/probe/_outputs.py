@@ -26,7 +26,7 @@ from torch import Tensor, nn
 
 from seqsync import _patches
 from seqsync._patching import after_import, around, patched
-from seqsync.compare import measures
+from seqsync.compare import records
 from seqsync.compare.probe import _memory, facts
 from seqsync.compare.probe._helpers import CallWatch
 from seqsync.compare.probe.projection import project
@@ -126,7 +126,7 @@ class OutputWatch:
         if name not in (x.name for x in record.calls):
             record.calls.append(ModelCalls(name, precision))
         (model,) = (x for x in record.calls if x.name == name)
-        model.precision = min(model.precision, precision, key=measures.PRECISIONS.index)
+        model.precision = min(model.precision, precision, key=records.PRECISIONS.index)
         model.calls += 1
         model.split += is_split
         path = Path(self._request.outputs, f"{record.rank}-{name}-{model.calls}.pt")
@@ -139,7 +139,7 @@ class OutputWatch:
         _memory.write_to(record)
         if is_split:
             self._note_split(record)
-        record.precision = min((x.precision for x in record.calls), key=measures.PRECISIONS.index)
+        record.precision = min((x.precision for x in record.calls), key=records.PRECISIONS.index)
         record.rounding_precision = record.precision
         record.write(self._request.folder, CALLS)
 
@@ -160,8 +160,10 @@ class OutputWatch:
         facts.update_split(record)
         self._splits.write_to(record)
         record.models = list({x.name: x for x in models + record.models}.values())
-        for model in record.models:  # `whole` is this probe's own gather.
-            model.gathers = [x for x in model.gathers if x[0] != "whole"]
+        for model in record.models:  # A sampler needs its outputs, and this probe calls `whole`.
+            model.gathers = [
+                x for x in model.gathers if not x[0].startswith(("the output", "whole"))
+            ]
         record.auto = list({x.name: x for x in auto + record.auto}.values())
 
     def _store(self, path: Path, inputs: Summaries, outputs: dict[str, Tensor]) -> None:
@@ -238,7 +240,7 @@ def _summary(x: Tensor) -> tuple[str, list[float]]:
     elements = (torch.view_as_real(x.resolve_conj()) if x.is_complex() else x).reshape(-1)
     total = project([], 0)
     not_finite = 0
-    for seed, chunk in enumerate(elements.split(_CHUNK)):  # type: ignore[no-untyped-call]
+    for seed, chunk in enumerate(elements.split(_CHUNK)):
         numbers = chunk.double()
         not_finite += len(chunk) - int(numbers.isfinite().sum())
         total += project([numbers.nan_to_num(0, 0, 0)], seed)
@@ -249,7 +251,7 @@ def _deviations(expected: Summaries, found: Summaries, call: int) -> list[Deviat
     deviations = []
     for key in expected | found:
         a, b = expected.get(key), found.get(key)
-        size = measures.difference(a[1], b[1]) if a and b and a[0] == b[0] else math.inf
+        size = records.difference(a[1], b[1]) if a and b and a[0] == b[0] else math.inf
         deviations.append(Deviation(size, call, key))
     return deviations
 
