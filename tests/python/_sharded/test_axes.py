@@ -49,6 +49,7 @@ class Case(NamedTuple):
     shares: tuple = ()  # of the first result, that a rank may have
     gathers: bool = False  # whether the operator `name` does
     tolerance: float = 1e-9
+    counts_all: bool = False  # the gathers of other operators too, which its rule may call
 
 
 def run(case, deal):
@@ -72,7 +73,7 @@ def check(cases):
             results = run(case, case.deal)
             first = results[0]
             share = local_part(first).numel() / first.numel()
-            has_gathered = case.name in gathers
+            has_gathered = bool(gathers) if case.counts_all else case.name in gathers
             outcomes.append(([*map(whole, results)], first.stride(), share, has_gathered))
 
     with mock.patch.object(SplitCall, "count_gather", lambda x, _: gathers.append(x.operator)):
@@ -125,7 +126,12 @@ def window(x):
 CALLS = {
     """softmax log_softmax softmin special_softmax special_log_softmax cumsum cumprod cummax cummin
     logcumsumexp argmax argmin prod median count_nonzero nanmedian fft_fftshift
-    fft_ifftshift""": lambda f, x: f(x, 2),
+    fft_ifftshift special_logsumexp""": lambda f, x: f(x, 2),
+    "cumsum_ cumprod_": lambda f, x: f(x * 2, 3),
+    "slice_scatter": lambda f, x: f(x, x[:, :, :2].cos(), 2, 1, 3),
+    "isin": lambda f, x: f(x.detach().round(), ORDER),
+    "index_fill_": lambda f, x: f(x * 2, 3, ORDER[:2], 0.5),
+    "scatter_reduce_": lambda f, x: f(x * 2, 3, x.argsort(3) // 2, x.cos(), "sum"),
     "aminmax": lambda f, x: f(x.detach(), dim=2),
     """topk kthvalue pixel_shuffle pixel_unshuffle channel_shuffle local_response_norm matrix_power
     linalg_matrix_power""": lambda f, x: f(x, 2),
@@ -178,6 +184,75 @@ def test_each_row_of_the_table(ranks):
 def test_each_operator_of_the_table_with_each_split(ranks):
     splits = [((2,), in_blocks), ((0,), on_first_rank), ((0, 1), on_first_rank)]
     ranks(rows_of_the_table, splits, workers=3)
+
+
+def write_to_diagonal(x):
+    y = x * 2
+    y.diagonal(0, -2, -1).mul_(3)
+    return y
+
+
+def other_rules():
+    """The tokens are along axis 1 of `x`."""
+    x, weight, table = draw(2, 6, 4, 4), draw(4, 4, 3), draw(4, 3)
+    bins = torch.linspace(-1, 1, 5, dtype=x.dtype)
+
+    def rows(x):
+        return x.flatten(0, 1).flatten(1)
+
+    def bags(x):
+        ids = rows(x).argsort(1) // 4
+        return F.embedding_bag(ids, table, mode="sum", per_sample_weights=rows(x))
+
+    def cosine_loss(x):
+        return F.cosine_embedding_loss(rows(x), rows(x).cos(), torch.tensor([1, -1] * 6))
+
+    functions = [
+        ("tensordot", lambda x: torch.tensordot(x, weight), weight),
+        ("tensordot", lambda x: torch.tensordot(x, weight, ([-1, 2], [0, 1])), weight),
+        ("tensordot", lambda x: torch.tensordot(weight, x, ([0], [2])), weight),
+        ("inner", lambda x: torch.inner(x, table.T), table),
+        ("outer", lambda x: torch.outer(rows(x)[:, 0], table[0]), table),
+        ("dot", lambda x: torch.dot(rows(x)[:, 0], rows(x)[:, 1])),
+        ("diagonal", lambda x: x.diagonal(1, 3, 2)),
+        ("linalg_diagonal", torch.linalg.diagonal),
+        ("mul_", write_to_diagonal),
+        ("diag_embed", torch.diag_embed),
+        ("diag_embed", lambda x: torch.diag_embed(x, -1, 3, 0)),
+        ("searchsorted", lambda x: torch.searchsorted(bins, x)),
+        ("searchsorted", lambda x: torch.searchsorted(x.sort().values, x.cos(), right=True)),
+        ("linalg_matrix_norm", torch.linalg.matrix_norm),
+        ("mH", lambda x: torch.complex(x, x.cos()).mH),
+        ("atleast_3d", lambda x: torch.atleast_3d(rows(x))),
+        ("dsplit", lambda x: x.dsplit(2)),
+        ("hstack", lambda x: torch.hstack([x, x.cos()])),
+        ("dstack", lambda x: torch.dstack([x, x.cos()])),
+        ("gumbel_softmax", lambda x: F.gumbel_softmax(x, 0.5, dim=2)),
+        ("gumbel_softmax", lambda x: F.gumbel_softmax(x.mT, hard=True)),
+        ("bernoulli_", lambda x: x * torch.empty_like(x).bernoulli_(0.5)),
+        ("embedding_bag", bags, table),
+        ("cosine_embedding_loss", cosine_loss),
+        ("special_erfc", torch.special.erfc),
+        ("__rshift__", lambda x: (10 * x).long() >> 1),
+    ]
+    splits = ((1,), in_blocks), ((0, 1), in_blocks), ((1,), on_first_rank)
+    cases = [
+        Case(name, function, x, axes, deal, weights, counts_all=True)
+        for name, function, *weights in functions
+        for axes, deal in splits
+    ]
+    # A product begins a split, or sums over the tokens. A split leaves an axis that is mixed.
+    long = draw(1, 128, 4, 4)
+    over_tokens = functools.partial(torch.tensordot, dims=([0, 1], [0, 1]))
+    cases.append(Case("tensordot", lambda x: over_tokens(x, x.cos()), long, (1,), shares=[1]))
+    cases.append(Case("tensordot", functions[0][1], long, (), wrapped, [weight], [0.5]))
+    cases.append(Case("diagonal", lambda x: x.diagonal(0, 2, 3), x, (2,), shares=[0.5]))
+    check(cases)
+
+
+@pytest.mark.oldest
+def test_products_diagonals_and_other_rules(ranks):
+    ranks(other_rules)
 
 
 def warp(x):

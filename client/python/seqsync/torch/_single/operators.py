@@ -52,7 +52,7 @@ class _Beginning(NamedTuple):
 _BEGINNINGS = {
     **dict.fromkeys(["linear", "multi_head_attention_forward"], _Beginning(0, -1)),
     **dict.fromkeys(_CONVOLUTIONS, _Beginning(0, 1)),
-    **dict.fromkeys([*_PRODUCTS, _ATTENTION], _Beginning(0, -1, 3)),
+    **dict.fromkeys([*_PRODUCTS, _ATTENTION, "tensordot", "inner"], _Beginning(0, -1, 3)),
     "addmm": _Beginning(1, -1),
     "embedding": _Beginning(0, None, 1),
 }

@@ -23,6 +23,7 @@ from seqsync.torch._sharded.rules.labels import (
     along,
     axes_of,
     choice_for,
+    label_axes,
     run_on_shards,
     run_with_choice,
 )
@@ -63,7 +64,8 @@ def _pools(ndim: int) -> str:
 _ROWS = {
     # Along `dim`
     """softmax log_softmax softmin special_softmax special_log_softmax cumsum cumprod cummax cummin
-    logcumsumexp argmax argmin prod median count_nonzero""": _Row(_Dim(1), is_plain=True),
+    logcumsumexp argmax argmin prod median count_nonzero special_logsumexp cumsum_
+    cumprod_""": _Row(_Dim(1), is_plain=True),
     "sort argsort glu": _Row(_Dim(1, -1), is_plain=True),
     "topk kthvalue": _Row(_Dim(2, -1), is_plain=True),
     "normalize": _Row(_Dim(2, 1), is_plain=True),
@@ -72,16 +74,20 @@ _ROWS = {
     "mode": _Row(_Dim(1, -1)),
     "quantile nanquantile": _Row(_Dim(2)),
     "diff": _Row(_Dim(2, -1)),
-    "cumulative_trapezoid": _Row(_Dim(_KEYWORD, -1)),
+    "cumulative_trapezoid trapezoid trapz": _Row(_Dim(_KEYWORD, -1)),
     "cross": _Row(_Dim(2), broadcasts=True),
     "linalg_cross linalg_vecdot": _Row(_Dim(_KEYWORD, -1), broadcasts=True),
     "rot90": _Row(_Dim(2, (0, 1), "dims")),
+    "slice_scatter": _Row(_Dim(2, 0)),
     # With an index
-    "gather scatter scatter_ scatter_add scatter_add_": _Row(_Dim(1), is_plain=True),
+    "gather scatter scatter_ scatter_add scatter_add_ scatter_reduce_": _Row(
+        _Dim(1), is_plain=True
+    ),
     "take_along_dim": _Row(_Dim(2), is_plain=True),
     "scatter_reduce": _Row(_Dim(1)),
     "index_fill index_copy index_reduce": _Row(_Dim(1), shared=(2, "index")),
-    "bucketize": _Row(slice(0), shared=(1, "boundaries")),
+    "index_fill_": _Row(_Dim(1), shared=(2, "index"), is_plain=True),
+    "bucketize isin": _Row(slice(0), shared=(1, "boundaries", "test_elements")),
     # Fourier transforms
     "fft_fft fft_ifft fft_rfft fft_irfft fft_hfft fft_ihfft": _Row(_Dim(2, -1)),
     "fft_fft2 fft_ifft2 fft_rfft2 fft_irfft2": _Row(_Dim(2, (-2, -1))),
@@ -158,6 +164,52 @@ def grid_sample(op: Op) -> object:
     points = range(2, x.ndim)
     labels: list[Labels] = [[0, 1, *(None for _ in points)], [0, *points, None]]
     return run_apart(op, [x, grid], labels, range(x.ndim))
+
+
+@rule("diagonal linalg_diagonal", "view")
+def diagonal(op: Op) -> object:
+    """The diagonal of two axes becomes the last axis."""
+    x = op.args[0]
+    first, second = (0, 1) if op.name == "diagonal" else (-2, -1)
+    labels = label_axes(x, axes_of(x, (op.get(2, "dim1", first), op.get(3, "dim2", second))))
+    out = [*(label for label in labels if label is not None), None]
+    return run_on_shards(op, op.run, [x], [labels], out)
+
+
+@rule("diag_embed", "own")
+def diag_embed(op: Op) -> object:
+    """The last axis becomes the diagonal of two new ones."""
+    x = op.args[0]
+    axes = range(x.ndim + 1)
+    dims = op.get(2, "dim1", -2), op.get(3, "dim2", -1)
+    new = {dim % len(axes) for dim in dims if type(dim) is int}
+    if len(new) != 2:
+        return NotImplemented
+    kept = iter(axes)
+    out = [None if axis in new else next(kept) for axis in axes]
+    return run_on_shards(op, op.run, [x], [label_axes(x, [x.ndim - 1])], out)
+
+
+@rule("searchsorted", "own")
+def searchsorted(op: Op) -> object:
+    """Each value needs its whole sorted row, or else the only row."""
+    if len(op.args) != 2 or len(op.tensors()) != 2:
+        return NotImplemented
+    rows, x = op.args
+    if not all(map(torch.is_tensor, op.args)) or not rows.ndim:
+        return NotImplemented
+    if rows.ndim > 1 and rows.shape[:-1] != x.shape[:-1]:
+        return NotImplemented
+    out = range(x.ndim)
+    return run_on_shards(op, op.run_on, op.args, [label_axes(rows, [rows.ndim - 1]), out], out)
+
+
+@rule("linalg_matrix_norm", "own")
+def matrix_norm(op: Op) -> object:
+    """The norms that need singular values raise for a NaN, and would do so on one rank only."""
+    if op.get(1, "ord") in ("nuc", 2, -2):
+        return NotImplemented
+    return along(op, axes_of(op.args[0], op.get(2, "dim", (-2, -1))))
 
 
 def run_apart(op: Op, tensors: Sequence[Tensor], labels: Sequence[Labels], out: Labels) -> object:

@@ -52,6 +52,17 @@ def cat(op: Op) -> object:
     return _concatenate(op, list(op.args[0]), op.get(1, "dim", 0))
 
 
+@rule("vstack row_stack hstack column_stack dstack", "copy")
+def cat_along_fixed_axis(op: Op) -> object:
+    """Declines operands to which PyTorch would first add an axis."""
+    tensors = list(op.args[0])
+    ndim = min(x.ndim for x in tensors)
+    if op.name == "hstack" and ndim == 1:
+        return _concatenate(op, tensors, 0)
+    dim = {"hstack": 1, "column_stack": 1, "dstack": 2}.get(op.name, 0)
+    return _concatenate(op, tensors, dim) if ndim > max(dim, 1) else NotImplemented
+
+
 def _concatenate(op: Op, tensors: list[Tensor], dim: int) -> object:
     """Joins `tensors` in the way that suits the largest split one, or declines."""
     split_tensors = filter(is_split, tensors)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Hashable, Sequence
-from typing import cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -24,9 +24,11 @@ from seqsync.torch._sharded.call import running
 from seqsync.torch._sharded.logits import head
 from seqsync.torch._sharded.operators import Op, rule
 from seqsync.torch._sharded.placement import Axes, Split
+from seqsync.torch._sharded.rules.axes import run_filled
 from seqsync.torch._sharded.rules.labels import (
     Labels,
     choice_for,
+    label_axes,
     parse_terms,
     run_on_shards,
     start_split,
@@ -97,6 +99,23 @@ def embedding(op: Op) -> object:
     axes = list(range(ids.ndim))
     ids = start_split(op.call, ids, axes)
     return run_on_shards(op, op.run, [ids], [axes], axes)
+
+
+@rule("embedding_bag", "own")
+def embedding_bag(op: Op) -> object:
+    """Splits the bags, if each is a row of the ids."""
+    ids = op.args[0]
+    if op.func is torch.embedding_bag or ids.ndim != 2 or op.get(2, "offsets") is not None:
+        return NotImplemented
+    if op.kwargs.get("max_norm") or op.kwargs.get("scale_grad_by_freq"):
+        return NotImplemented
+    _, table, *weights = tensors = op.tensors()
+    rows = [0, None]
+    labels = [rows, label_axes(table, range(table.ndim)), *(label_axes(x, [1]) for x in weights)]
+    choice = choice_for(op, tensors, labels, rows) if ids.numel() else None
+    if choice is None or any(x.shape != ids.shape for x in weights):
+        return NotImplemented
+    return run_filled(op.call, op.run_on, tensors, labels, [rows], choice)
 
 
 def _batch_labels(ndim: int) -> range:
@@ -182,6 +201,29 @@ def _repeats_one_matrix(a: Tensor, b: Tensor) -> bool:
     if not a.ndim == b.ndim == 3 or type(a) not in PLAIN or not is_split(b):
         return False
     return len(a) == len(b) and a.stride(0) == 0 and not a.requires_grad
+
+
+@rule("tensordot inner dot vdot outer ger", "own")
+def tensordot(op: Op) -> object:
+    """Sums over pairs of axes. The result has the others of the first factor, then the second's."""
+    tensors = op.tensors()
+    if len(tensors) != 2 or not all(x.ndim for x in tensors):
+        return NotImplemented
+    a, b = tensors
+    dims: Any = 0 if op.name in ("outer", "ger") else ([-1], [-1])
+    if op.name == "tensordot":
+        dims = op.get(2, "dims", 2)
+    try:
+        of_a, of_b = (range(-dims, 0), range(dims)) if isinstance(dims, int) else dims
+        summed = {range(b.ndim)[j]: range(a.ndim)[i] for i, j in zip(of_a, of_b, strict=True)}
+    except (IndexError, TypeError, ValueError):
+        return NotImplemented
+    if any(a.shape[i] != b.shape[j] for j, i in summed.items()):
+        return NotImplemented
+    a_labels = list(range(a.ndim))
+    b_labels = [summed.get(axis, a.ndim + axis) for axis in range(b.ndim)]
+    out = [label for label in a_labels + b_labels if label not in summed.values()]
+    return _product(op, op.run_on, tensors, [a_labels, b_labels], out)
 
 
 @rule("addmm baddbmm", "own")

@@ -18,7 +18,7 @@ from seqsync.torch._internals.compat import all_options, in_checkpoint
 from seqsync.torch._sharded.logits import ctc, head
 from seqsync.torch._sharded.logits.formula import Transform
 from seqsync.torch._sharded.operators import Op, each_tensor, query, rule
-from seqsync.torch._sharded.rules.labels import run_on_shards
+from seqsync.torch._sharded.rules.labels import Labels, run_on_shards
 from seqsync.torch._sharded.rules.reductions import total
 from seqsync.torch._sharded.tensor import Sharded, SplitTensor, full_tensor, is_split, to_local
 from seqsync.torch._transport.memory import upload
@@ -76,6 +76,22 @@ def elementwise(op: Op) -> object:
         return terms.mean()
     divisor = len(terms) if reduction == "batchmean" else 1
     return terms.sum() / divisor
+
+
+@rule("cosine_embedding_loss")
+def cosine_embedding_loss(op: Op) -> object:
+    """Has one term for each pair of rows."""
+    if op.func is not F.cosine_embedding_loss or [x.ndim for x in op.tensors()] != [2, 2, 1]:
+        return NotImplemented
+    reduction = op.kwargs["reduction"]
+    is_legacy = op.kwargs["size_average"] is not None or op.kwargs["reduce"] is not None
+    if is_legacy or reduction not in ("none", "sum", "mean"):
+        return NotImplemented
+    labels: list[Labels] = [[0, None], [0, None], [0]]
+    terms = run_on_shards(op, _unreduced(op).run_on, op.tensors(), labels, [0])
+    if terms is NotImplemented or reduction == "none":
+        return terms
+    return terms.mean() if reduction == "mean" else terms.sum()
 
 
 @rule("ctc_loss", "own")

@@ -90,6 +90,22 @@ def channel_dropout(op: Op) -> object:
     return x * mask
 
 
+@rule("gumbel_softmax")
+def gumbel_softmax(op: Op) -> object:
+    """Takes the steps of PyTorch's function, each of which has a rule."""
+    x = op.args[0]
+    if not is_split(x):
+        return NotImplemented
+    dim = op.kwargs["dim"]
+    noise = torch.empty(x.shape, dtype=x.dtype, device=x.device).exponential_()
+    gumbels = from_local(op.call, -_own_rows(noise, x).log(), x.axes, x.placement)
+    soft = ((x + gumbels) / op.kwargs["tau"]).softmax(dim)
+    if not op.kwargs["hard"]:
+        return soft
+    hard = torch.zeros_like(soft).scatter(dim, soft.argmax(dim, keepdim=True), 1.0)
+    return hard - soft.detach() + soft
+
+
 @rule("rand_like randn_like randint_like", "own")
 def noise(op: Op) -> object:
     """Returns whole noise without gathering the operand, whose values do not matter."""
@@ -97,7 +113,7 @@ def noise(op: Op) -> object:
     return op.run(_empty_whole(x)) if is_split(x) else NotImplemented
 
 
-@rule("normal_ uniform_ exponential_ random_")
+@rule("normal_ uniform_ exponential_ random_ bernoulli_ cauchy_ geometric_ log_normal_")
 def fill_with_noise(op: Op) -> object:
     """Fills a whole tensor that has the strides of the operand, and copies this rank's rows."""
     x = op.args[0]

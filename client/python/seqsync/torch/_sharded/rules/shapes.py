@@ -95,7 +95,7 @@ def contiguous(op: Op) -> object:
     return from_local(op.call, x.local.clone(memory_format=memory_format), x.axes, x.placement)
 
 
-@rule("transpose swapaxes swapdims permute movedim moveaxis t T mT", "view")
+@rule("transpose swapaxes swapdims permute movedim moveaxis t T mT H mH adjoint", "view")
 def reorder(op: Op) -> object:
     """Reorders the axes of the shard, and follows the split axes to their new positions."""
     x = op.args[0]
@@ -315,6 +315,20 @@ def expand(op: Op) -> object:
     axes = tuple(axis + added_axes for axis in x.axes)
     sizes = geometry.resized(expected.shape, axes, x.placement.sizes)
     return from_local(op.call, x.local.expand(sizes), axes, x.placement)
+
+
+@rule("atleast_1d atleast_2d atleast_3d", "view")
+def with_more_axes(op: Op) -> object:
+    return reshape(op) if len(op.args) == 1 else NotImplemented
+
+
+@rule("hsplit vsplit dsplit", "own")
+def split_along_fixed_axis(op: Op) -> object:
+    x = op.args[0]
+    if len(op.args) != 2 or _expected(op) is None:
+        return NotImplemented
+    axis = {"vsplit": 0, "hsplit": min(1, x.ndim - 1), "dsplit": 2}[op.name]
+    return x.tensor_split(op.args[1], axis)
 
 
 @rule("broadcast_tensors", "own")
