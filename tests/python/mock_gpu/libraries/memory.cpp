@@ -31,11 +31,17 @@ struct Block {
     int device;
 };
 
+struct Pool {
+    uint64_t bytes;
+    uint64_t peak;
+};
+
 auto &memory_mutex = *new std::mutex;
 auto &blocks = *new std::map<const char *, Block>;
 std::atomic<char *> device_range;
 size_t next_offset;
 int64_t used[DEVICES];
+Pool pools[DEVICES];
 int64_t pinned_bytes;
 int64_t pinned_peak;
 
@@ -101,6 +107,11 @@ Block block_around(const void *pointer)
         return {};
     const auto &[start, block] = *--found;
     return pointer < start + block.bytes ? block : Block{};
+}
+
+bool is_peak(cudaMemPoolAttr name)
+{
+    return name == cudaMemPoolAttrReservedMemHigh || name == cudaMemPoolAttrUsedMemHigh;
 }
 
 bool is_zero(const char *start, size_t bytes)
@@ -274,6 +285,55 @@ extern "C" int cuMemRelease(size_t handle)
 {
     reserve(current_device(), -(int64_t)handle);
     return 0;
+}
+
+// The driver's pool, for `backend:cudaMallocAsync`. It gives memory back at once. A free counts as
+// a write, since real work on its stream may then get the same addresses.
+
+extern "C" cudaError_t cudaMallocAsync(void **pointer, size_t bytes, cudaStream_t)
+{
+    if (const cudaError_t error = cudaMalloc(pointer, bytes))
+        return error;
+    std::lock_guard guard(memory_mutex);
+    Pool &pool = pools[current_device()];
+    pool.bytes += bytes;
+    pool.peak = std::max(pool.peak, pool.bytes);
+    return cudaSuccess;
+}
+
+extern "C" cudaError_t cudaFreeAsync(void *pointer, cudaStream_t stream)
+{
+    const Block block = block_around(pointer);
+    const Queue queue{block.device, stream};
+    enqueue(queue);
+    access(queue, pointer, block.bytes, true, __func__);
+    clear(on_host(pointer), block.bytes);
+    std::lock_guard guard(memory_mutex);
+    blocks.erase((const char *)pointer);
+    used[block.device] -= (int64_t)block.bytes;
+    pools[block.device].bytes -= block.bytes;
+    return cudaSuccess;
+}
+
+extern "C" cudaError_t cudaDeviceGetDefaultMemPool(cudaMemPool_t *pool, int device)
+{
+    *pool = (cudaMemPool_t)&pools[device];
+    return cudaSuccess;
+}
+
+extern "C" cudaError_t cudaMemPoolGetAttribute(cudaMemPool_t pool, cudaMemPoolAttr name, void *to)
+{
+    std::lock_guard guard(memory_mutex);
+    *(uint64_t *)to = is_peak(name) ? ((Pool *)pool)->peak : ((Pool *)pool)->bytes;
+    return cudaSuccess;
+}
+
+extern "C" cudaError_t cudaMemPoolSetAttribute(cudaMemPool_t pool, cudaMemPoolAttr name, void *)
+{
+    std::lock_guard guard(memory_mutex);
+    if (is_peak(name))
+        ((Pool *)pool)->peak = ((Pool *)pool)->bytes;
+    return cudaSuccess;
 }
 
 // Copies
