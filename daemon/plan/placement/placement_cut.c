@@ -189,7 +189,8 @@ static int place_by_shares(struct placement *placement, const struct seqsync_bat
             const uint32_t rank = c < ranks ? c : 2 * ranks - 1 - c;
 
             dealt += batch->shares[rank];
-            r = push_range(placement, offsets, &s, &at, first + tokens * dealt / total, rank);
+            const int64_t end = first + (tokens * dealt + total / 2) / total;
+            r = push_range(placement, offsets, &s, &at, end, rank);
         }
     }
     return err_trace(r);

@@ -30,6 +30,12 @@ def test_decoders_with_unequal_shares_and_memory_that_is_given_back(place, machi
 
 
 @pytest.mark.prerelease
+@on(GPUS)
+def test_small_convolutional_networks_run_whole(place, machine):
+    check(place, machine, "unlike_gpus.py", {"small_networks": 0})
+
+
+@pytest.mark.prerelease
 @on(GPUS, THREE_CPUS)
 def test_training_with_unequal_shares(place, machine):
     expected = dict.fromkeys(["padded_checkpoints", "wan_lora"], 1) | {"pipeline": 3}

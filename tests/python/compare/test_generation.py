@@ -111,11 +111,27 @@ def sample(tmp_path):
 
 
 def test_errors_do_not_add_up_over_the_calls(sample):
-    x = torch.arange(1000.0)
+    x = torch.linspace(0, 1, 1000)
     sample(Scaling(2), x)
     calls = sample(Scaling(2.02), x)
     assert (calls.calls, calls.compared, calls.inputs.size) == (3, 3, 0)
     assert calls.outputs.size == pytest.approx(0.01, rel=1e-3)
+
+
+@pytest.mark.parametrize("masked", [-1e4, -1e9, torch.finfo().min])
+def test_a_mask_hides_no_error(sample, masked):
+    def masking(factor):
+        model = Scaling(factor)
+        model.register_forward_hook(lambda *x: x[2].index_fill(0, torch.tensor(7), masked))
+        return model
+
+    sample(masking(2), torch.ones(1000))
+    assert sample(masking(3), torch.ones(1000)).outputs.size > 0.3
+
+
+def test_outputs_of_zeros_prove_nothing(sample):
+    sample(Scaling(0), torch.ones(1000))
+    assert sample(Scaling(0), torch.ones(1000)).compared == 0
 
 
 def test_other_inputs_are_noticed(sample):

@@ -83,6 +83,26 @@ def given_back():
     return results
 
 
+@torch.no_grad()
+def small_networks():
+    """Each of them is left whole, without a word."""
+
+    class Classifier(nn.Module):
+        def __init__(self, first):
+            super().__init__()
+            self.layers = nn.Sequential(first, *(nn.Conv2d(8, 8, 3) for _ in range(3)))
+            self.layers[1].stride = 1
+
+        def forward(self, x):
+            return self.layers(x)
+
+    images = torch.randn(2, 3, 40, 40)
+    results = {"on the host": Classifier(nn.Conv2d(3, 8, 3))(images)}
+    for name, first in ("plain", nn.Conv2d(3, 8, 3)), ("lazy", nn.LazyConv2d(8, 3)):
+        results[name] = Classifier(first).to(DEVICE)(images.to(DEVICE))
+    return results
+
+
 # Without values
 
 

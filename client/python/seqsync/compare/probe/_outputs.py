@@ -40,6 +40,7 @@ _DISK_BYTES = 4 << 30  # for the stored calls, but at most half of the free spac
 _BLOCK_BYTES = 4096  # that a file takes beyond its size
 _SAME_INPUTS = 1e-5  # their greatest difference, once an output could not be overwritten
 _CHUNK = 1 << 20  # elements at a time
+_LARGE = 256  # Larger numbers count by their inverses, which have the same relative errors.
 _DEPTH_MAX = 5  # of containers in containers
 _ITEMS_MAX = 256  # of one container
 _METHODS = "encode", "decode"
@@ -192,7 +193,8 @@ class OutputWatch:
         model.outputs = max([model.outputs, *of_outputs], key=lambda x: x.size)
         for key in (x.tensor for x in of_outputs if x.size):
             self._has_left_plain_run |= not _overwrite(outputs.get(key), values.get(key))
-        return bool(of_outputs)
+        has_values = any(any(projection) for _, projection in expected.values())
+        return has_values or any(x.size for x in of_outputs)  # Zeros would prove nothing.
 
 
 def _is_watched(module: nn.Module) -> bool:
@@ -243,7 +245,10 @@ def _summary(x: Tensor) -> tuple[str, list[float]]:
     for seed, chunk in enumerate(elements.split(_CHUNK)):
         numbers = chunk.double()
         not_finite += len(chunk) - int(numbers.isfinite().sum())
-        total += project([numbers.nan_to_num(0, 0, 0)], seed)
+        numbers = numbers.nan_to_num(0, 0, 0)
+        if chunk.is_floating_point():  # A mask's -1e9 would hide the errors of all other elements.
+            numbers = numbers.where(numbers.abs() <= _LARGE, _LARGE**2 / numbers)
+        total += project([numbers], seed)
     return f"{list(x.shape)} {x.dtype} {not_finite}", total.tolist()
 
 

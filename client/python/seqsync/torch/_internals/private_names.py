@@ -295,6 +295,8 @@ SINGLE = Feature(
     "SEQSYNC_SPLIT=single",
     {
         "torch._C": "_VariableFunctions _fft _len_torch_function_stack _linalg _special",
+        "torch._C._functorch": "is_functorch_wrapped_tensor",
+        "torch.autograd": "Variable._execution_engine.run_backward",
         "torch.Tensor": "_make_subclass",
         "torch.UntypedStorage": "_new_with_weak_ptr",
         "torch.nn.Module": "_apply",
@@ -422,7 +424,7 @@ MATCHED = {
     "torch._dynamo.variables.torch": "_set_deterministic_algorithms",
     "torch._dynamo.trace_rules": "_enter_dual_level _exit_dual_level _log_api_usage_once",
     "torch._library.custom_ops": "_opoverload",
-    "torch._meta_registrations": "_grouped_mm",
+    "torch._meta_registrations": "_grouped_mm _scaled_mm _scaled_mm_v2",
     "torch.autograd.graph": "_input_metadata",
     "torch.distributed": "fsdp._fully_shard|_composable.fsdp",
     "torch.distributed._composable.replicate": "_ReplicateState",

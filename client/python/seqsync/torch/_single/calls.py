@@ -42,7 +42,7 @@ from seqsync.torch._single import (
 )
 from seqsync.torch._single.decision import CallDecision, Model
 from seqsync.torch._single.job import ScriptRun
-from seqsync.torch._single.process import process
+from seqsync.torch._single.process import lock, process
 from seqsync.torch._split.calls import parts
 from seqsync.torch._split.decision.fitting import PROMPT_TOKENS
 from seqsync.torch._split.prediction import clips
@@ -60,7 +60,7 @@ class _Thread(threading.local):
 _thread = _Thread()
 _models = WeakIdKeyDictionary()  # each with its `Model`, once it has had a long call
 _with_stacks = WeakIdKeyDictionary()  # those of them that have a stack of layers
-_networks = WeakIdKeyDictionary()  # those that mostly convolve, each with its enlargement
+_networks = WeakIdKeyDictionary()  # those that mostly convolve, each with its `Growth`
 _runs: list[ScriptRun] = []  # that of this process
 
 
@@ -83,7 +83,7 @@ def look_at(built: list[nn.Module], run: ScriptRun) -> None:
             continue
         for network in convolutions.networks_in(root):
             _models.setdefault(network, None)
-            _networks[network] = convolutions.enlargement_of(network)
+            _networks[network] = convolutions.growth_of(network)
             _patches.module_calls(type(network), _call)
         if is_stack(root) or not has_stack(root):
             continue
@@ -176,14 +176,28 @@ def _surroundings(
     model = _models[module] = _models[module] or Model(module)
     run.note_whole()  # The call now says itself why it is not split.
     training.calls += 1
-    if cause := _obstacle(run, module, inputs):
-        return _whole(model, cause, warns=not compat.in_backward())
-    clip = _long_clip(run, module, vae_method, inputs)
-    if clip and not trains(module, inputs):
+    found = None
+    if (clip := _long_clip(run, module, vae_method, inputs)) and not trains(module, inputs):
         found = decision.decide_for_vae(run, model, module, vae_method, clip)
-    else:
-        found = decision.decide(run, model, module, inputs)
-    return _on_route(run, model, module, inputs, found)
+    if (not found or found.reason.is_split) and (cause := _obstacle(run, module, inputs)):
+        return _OutsideGraphs(_whole(model, cause, warns=not compat.in_backward()))
+    found = found or decision.decide(run, model, module, inputs)
+    return _OutsideGraphs(_on_route(run, model, module, inputs, found))
+
+
+class _OutsideGraphs:
+    """Keeps `model.compile()` from tracing the code around the model's call."""
+
+    def __init__(self, block: contextlib.AbstractContextManager[Method | None]) -> None:
+        self._block = block
+
+    @compat.outside_graphs
+    def __enter__(self) -> Method | None:
+        return self._block.__enter__()
+
+    @compat.outside_graphs
+    def __exit__(self, *error: Any) -> bool | None:
+        return self._block.__exit__(*error)
 
 
 def is_long_call(run: ScriptRun, module: nn.Module, vae_method: str, inputs: Inputs) -> bool:
@@ -191,7 +205,9 @@ def is_long_call(run: ScriptRun, module: nn.Module, vae_method: str, inputs: Inp
     if run.calls() == "training" and not torch.is_grad_enabled():
         return False
     has_tokens = not vae_method and _has_long_input(run, module, inputs)
-    return bool(has_tokens or _long_clip(run, module, vae_method, inputs)) and not _is_traced()
+    if not (has_tokens or _long_clip(run, module, vae_method, inputs)) or _is_traced():
+        return False
+    return not any(map(nn.parameter.is_lazy, tree.parameters(module)))
 
 
 def _long_clip(run: ScriptRun, module: nn.Module, vae_method: str, inputs: Inputs) -> Clip | None:
@@ -200,10 +216,10 @@ def _long_clip(run: ScriptRun, module: nn.Module, vae_method: str, inputs: Input
         x = clips.clip_in(inputs)
         is_real = x is not None and not x.is_meta
         return clips.describe(module, vae_method == "decode", inputs) if is_real else None
-    if module not in _networks or trains(module, inputs):
+    if module not in _networks or trains(module, inputs) or _has_long_input(run, module, inputs):
         return None
     clip, positions = convolutions.describe(inputs, _networks[module]) or (None, 0)
-    return clip if positions > _most_whole_tokens(run) else None
+    return clip if positions > max(_most_whole_tokens(run), run.threshold() or 0) else None
 
 
 def _has_long_input(run: ScriptRun, module: nn.Module, inputs: Inputs) -> bool:
@@ -211,6 +227,8 @@ def _has_long_input(run: ScriptRun, module: nn.Module, inputs: Inputs) -> bool:
     own = {name: x for name, x in inputs.items() if not is_cache(name, x)}
     if module not in _with_stacks or _is_decoding(inputs, own):
         return False
+    if module in _networks and parts.is_part_of_frozen_model(module) and not trains(module, inputs):
+        return False  # Its layers tell more than its input.
     is_long = has_long_input if _most_whole_tokens(run) < PROMPT_TOKENS else is_longer_than_prompt
     return is_long(own) and not any(isinstance(x, Tensor) and x.is_meta for x in inputs.values())
 
@@ -266,7 +284,9 @@ def _on_route(
         cause = None if found.reason.is_split else found.reason.value
         warns = False
         if cause is None:
-            if backward.PassCounts.activity.acquire(blocking=False):
+            with lock:  # which another thread holds while it closes the communicators
+                is_free = backward.PassCounts.activity.acquire(blocking=False)
+            if is_free:
                 stack.callback(backward.PassCounts.activity.release)
                 cause = job.prepare(run)
                 cause = cause and f"the script has no helpers: {cause}"

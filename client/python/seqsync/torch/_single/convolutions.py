@@ -9,19 +9,29 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.layers.module_tree import LAYERS
+from seqsync.torch._sharded.tensor import Sharded
+from seqsync.torch._single.process import process
 from seqsync.torch._split.calls import parts
-from seqsync.torch._split.prediction.clips import MOST_COMPRESSION, Clip
+from seqsync.torch._split.prediction.clips import PIXEL_CHANNELS, Clip
+from seqsync.torch._transport.parts import is_dense
 
 _TRANSPOSED = nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d
 _LEAST_LAYERS = 4
 _LEAST_SHARE = 0.9  # of the weights, which a U-Net with attention stays below
+
+
+class Growth(NamedTuple):
+    """Has the most that any layer is estimated to make of one position of the input."""
+
+    positions: float
+    elements: float
 
 
 def networks_in(module: nn.Module) -> Iterator[nn.Module]:
@@ -39,32 +49,58 @@ def networks_in(module: nn.Module) -> Iterator[nn.Module]:
         yield from networks_in(child)
 
 
-def _weights(layer: Any) -> int:
+def _weights(layer: Any) -> float:
     """It does not read the weight, which a parametrization would compute."""
     if isinstance(layer, nn.Linear):
         return layer.in_features * layer.out_features
     channels: int = layer.in_channels * layer.out_channels // layer.groups
-    return channels * int(math.prod(layer.kernel_size))
+    return channels * _product(layer.kernel_size)
 
 
-def enlargement_of(network: nn.Module) -> int | None:
-    """Returns the most positions for each of the input's, or None if no layer has a stride."""
-    layers: list[Any] = [x for x in network.modules() if isinstance(x, LAYERS)]
-    layers = [x for x in layers if not isinstance(x, nn.Linear)]
-    up = math.prod(n for x in layers if isinstance(x, _TRANSPOSED) for n in x.stride)
-    down = math.prod(n for x in layers if not isinstance(x, _TRANSPOSED) for n in x.stride)
-    return None if up == down == 1 else max(up // down, 1)
+def _product(sizes: Any) -> float:
+    return float(math.prod(sizes) if isinstance(sizes, tuple | list) else sizes)
 
 
-def describe(inputs: Inputs, enlargement: int | None) -> tuple[Clip, int] | None:
-    """Returns the call's description, and the positions of its largest sample in any layer."""
-    tensors = (x for x in inputs.values() if isinstance(x, Tensor) and x.ndim > 1 and x.numel())
-    x = max(tensors, key=Tensor.numel, default=None)
-    if x is None or x.is_meta:
+def growth_of(network: nn.Module) -> Growth:
+    """It assumes that the layers run in the order of their definition."""
+    scale = 1.0
+    most = Growth(1, 1)
+    layer: Any
+    for layer in network.modules():
+        if isinstance(layer, _TRANSPOSED):
+            scale *= _product(layer.stride)
+        elif isinstance(layer, LAYERS) and not isinstance(layer, nn.Linear):
+            scale /= _product(layer.stride)
+        elif _interpolates(layer):
+            scale *= 4  # as if it doubled the height and the width
+        elements = getattr(layer, "out_channels", 0) if isinstance(layer, LAYERS) else 0
+        most = Growth(max(most.positions, scale), max(most.elements, elements * max(scale, 1)))
+    return most
+
+
+def _interpolates(layer: nn.Module) -> bool:
+    """Such a layer may call a function, and then only its name tells."""
+
+    def upsamples(x: nn.Module) -> bool:
+        name = type(x).__name__.lower()
+        return "upsampl" in name or isinstance(x, (nn.PixelShuffle, *_TRANSPOSED))
+
+    return upsamples(layer) and sum(map(upsamples, layer.modules())) == 1
+
+
+def describe(inputs: Inputs, growth: Growth) -> tuple[Clip, float] | None:
+    """Returns the call's description, and the positions of a sample in its longest layer."""
+    x = max(filter(_is_signal, inputs.values()), key=lambda x: x.numel(), default=None)
+    if x is None:
         return None
     channels = 1 if x.ndim == 2 else min(x.shape[1:3])  # They come before or after the positions.
-    positions = x[0].numel() // channels
-    is_image = x.ndim > 3
-    largest = positions * (enlargement or (MOST_COMPRESSION**2 if is_image else 1))
+    positions = x.shape[1:].numel() // channels
+    nbytes = len(x) * positions * growth.elements * x.itemsize
     kind = x.ndim, channels, x.dtype, torch.is_autocast_enabled(x.device.type)
-    return Clip(kind, (len(x), 1, positions), len(x) * largest * x.itemsize), largest
+    clip = Clip(kind, (len(x), 1, positions), math.ceil(nbytes / PIXEL_CHANNELS))
+    return clip, positions * growth.positions
+
+
+def _is_signal(x: Any) -> bool:
+    is_real = type(x) is Sharded or (type(x) is Tensor and is_dense(x))
+    return is_real and x.device == process.device and x.ndim > 1 and bool(x.numel())

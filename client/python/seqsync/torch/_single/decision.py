@@ -25,10 +25,10 @@ from seqsync.torch._internals import tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.call.cost import Cost
 from seqsync.torch._models.explain.record import RecordedCall, StepRecord
-from seqsync.torch._plan.runs import Shares
 from seqsync.torch._single import backward, copies, settings, shares
 from seqsync.torch._single.job import ScriptRun, SharedJob
 from seqsync.torch._single.process import process
+from seqsync.torch._single.shares import Shares
 from seqsync.torch._split.decision.fitting import PROMPT_TOKENS, USABLE
 from seqsync.torch._split.prediction import clips, room
 from seqsync.torch._split.prediction.limits import Limits
@@ -70,7 +70,7 @@ class Model:
         self.latest: RecordedCall | None = None
         self.sent_bytes = 0  # of the operands of the latest call that no helper has kept
         # Without checkpoints, a helper holds the weights until the backward pass.
-        self.saved_bytes = sum(p.nbytes for p in tree.parameters(module))
+        self.saved_bytes = sum(p.numel() * p.itemsize for p in tree.parameters(module))
         self._is_explained = False
 
     def explain(self) -> None:
@@ -143,7 +143,8 @@ def decide(run: ScriptRun, model: Model, module: nn.Module, inputs: Inputs) -> C
     if nearest.demand and nearest.is_in_reach:
         found.whole_bytes = nearest.demand.bytes_of_whole(nearest.tokens, shape.samples, False)
     if has_gradients:
-        found.gradient_bytes = sum(p.nbytes for p in weights if p.requires_grad and p.grad is None)
+        missing = (p for p in weights if p.requires_grad and p.grad is None)
+        found.gradient_bytes = sum(p.numel() * p.itemsize for p in missing)
         found.calls = calls_left
     if (threshold := run.threshold()) is not None:
         found.reason = SplitReason.BELOW_LIMIT if tokens <= threshold else SplitReason.ABOVE_LIMIT

@@ -21,7 +21,7 @@ from seqsync.torch._internals import tree
 from seqsync.torch._sharded.call import running
 from seqsync.torch._single import backward
 from seqsync.torch._single.orders import order
-from seqsync.torch._single.process import process
+from seqsync.torch._single.process import lock, process
 from seqsync.torch._transport import communicator
 
 _split = WeakIdKeyDictionary()  # Each model has the bytes that it had on the GPU when it was split.
@@ -39,16 +39,17 @@ def _install() -> None:
 
 
 def _bytes_on_gpu(model: nn.Module) -> int:
-    return sum(p.nbytes for p in tree.parameters(model) if p.is_cuda)
+    return sum(p.numel() * p.itemsize for p in tree.parameters(model) if p.is_cuda)
 
 
 def _empty_cache(original: Callable[[], None]) -> None:
     if not (running.call or running.is_agreed or backward.thread.present):
-        if backward.PassCounts.activity.acquire(blocking=False):
-            try:
-                _close_if_resting()
-            finally:
-                backward.PassCounts.activity.release()
+        with lock:
+            if backward.PassCounts.activity.acquire(blocking=False):
+                try:
+                    _close_if_resting()
+                finally:
+                    backward.PassCounts.activity.release()
     original()
 
 

@@ -10,9 +10,10 @@ import torch
 
 from seqsync.errors import Error, warn
 from seqsync.torch._core.out_of_memory import is_out_of_memory
-from seqsync.torch._plan.runs import Shares
 from seqsync.torch._single.process import process
 from seqsync.torch._split.prediction import room
+
+Shares = tuple[int, ...]  # of each rank; it is empty for equal ones
 
 # The FLOPs of a multiprocessor in a cycle, with 16 bits and sums in float32, by compute capability
 _FLOPS = {(7, 0): 1024, (8, 0): 2048, (9, 0): 4096, (10, 0): 8192, (10, 3): 8192}

@@ -21,7 +21,6 @@ from seqsync.torch._internals import compat, tree
 from seqsync.torch._models.arguments import Inputs
 from seqsync.torch._models.call import outputs
 from seqsync.torch._models.explain.record import RecordedCall, StepRecord
-from seqsync.torch._plan.runs import Shares
 from seqsync.torch._sharded.call import OUTPUT, running, source_line
 from seqsync.torch._sharded.interop import grids, xformers
 from seqsync.torch._sharded.kernels import python_functions
@@ -33,6 +32,7 @@ from seqsync.torch._single import alone, backward, copies, decision, model_code,
 from seqsync.torch._single.decision import CallDecision, Model
 from seqsync.torch._single.orders import order, publish
 from seqsync.torch._single.process import has_number, process, register
+from seqsync.torch._single.shares import Shares
 
 _OPTIONS = CallOptions(
     WeightChecks(are_done=True),

@@ -264,7 +264,8 @@ def _plan_patches(
     tokens, they move to the equal shares that attention will have.
     """
     source = call.placement(ranks, Basis.PATCHES)
-    target = call.placement(Runs.shares(ranks.total, call.group.size), Basis.PATCHES)
+    equal = Runs.shares(ranks.total, call.group.size)
+    target = call.placement(call.blocks(ranks.total).runs if call.shares else equal, Basis.PATCHES)
     is_sequence = ndim == 3  # samples, tokens and channels, in any order
     if not is_sequence or source.layout.counts == target.layout.counts:
         return _Reshape((axis,), source)

@@ -18,9 +18,10 @@ from seqsync.torch._internals import compat
 from seqsync.torch._models.arguments import Inputs
 
 PARTS = {"encode": "encoder", "decode": "decoder"}  # the module that each method runs
-MOST_COMPRESSION = 32  # of the height and the width, for a VAE that does not name its own
+_MOST_COMPRESSION = 32  # of the height and the width, for a VAE that does not name its own
 _CLIPS_KEPT = 256
-_PIXEL_ELEMENTS = 2048  # that an image needs at most: 8 tensors of 256 channels
+PIXEL_CHANNELS = 256
+_PIXEL_ELEMENTS = 8 * PIXEL_CHANNELS  # that an image needs at most, in 8 tensors
 
 
 class Clip(NamedTuple):
@@ -86,6 +87,6 @@ def describe(vae: nn.Module, is_decoder: bool, inputs: Inputs) -> Clip:
     settings = frozenset((name, value) for name, value in numbers if not name.startswith("_"))
     kind = settings, channels, x.dtype, torch.is_autocast_enabled(x.device.type)
     ratio = getattr(vae, "spatial_compression_ratio", None) if is_decoder else 1
-    ratio = ratio if isinstance(ratio, int) else MOST_COMPRESSION
+    ratio = ratio if isinstance(ratio, int) else _MOST_COMPRESSION
     pixel_bytes = samples * height * width * ratio**2 * x.itemsize if frames == 1 else 0
     return Clip(kind, (samples, frames, height * width), pixel_bytes)
