@@ -11,6 +11,8 @@ from collections.abc import Iterator
 
 _SYSTEM_FILE = "/etc/nccl.conf"
 _ASYNC_ALLOCATOR = "cudaMallocAsync"
+# Like that one, it can free the memory of any large tensor for one of another size.
+_NATIVE_ALLOCATOR = "native,max_split_size_mb:128"
 
 
 def _is_configured(name: str) -> bool:
@@ -52,7 +54,7 @@ def avoid_async_allocator(name: str, value: str) -> None:
     With that allocator, PyTorch 2.16 aborts the process as it opens a communicator.
     """
     if asks_for_async_allocator(name, value):
-        os.putenv(name, value.replace(_ASYNC_ALLOCATOR, "native"))
+        os.putenv(name, value.replace(_ASYNC_ALLOCATOR, _NATIVE_ALLOCATOR))
 
 
 @contextlib.contextmanager

@@ -25,6 +25,7 @@ from seqsync.torch._transport.parts import is_dense
 _TRANSPOSED = nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d
 _LEAST_LAYERS = 4
 _LEAST_SHARE = 0.9  # of the weights, which a U-Net with attention stays below
+_LEAST_IF_ENLARGING = 0.5  # A decoder's attention comes first, and so has few positions.
 
 
 class Growth(NamedTuple):
@@ -42,7 +43,8 @@ def networks_in(module: nn.Module) -> Iterator[nn.Module]:
     convolutions = [x for x in layers if not isinstance(x, nn.Linear)]
     if len(convolutions) < _LEAST_LAYERS:
         return
-    is_mostly = sum(map(_weights, convolutions)) >= _LEAST_SHARE * sum(map(_weights, layers))
+    least = _LEAST_IF_ENLARGING if growth_of(module).positions > 1 else _LEAST_SHARE
+    is_mostly = sum(map(_weights, convolutions)) >= least * sum(map(_weights, layers))
     if is_mostly and parts.has_forward(module):
         yield module
     for child in module.children():
