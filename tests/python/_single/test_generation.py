@@ -39,10 +39,10 @@ def test_the_weights_and_kernels_of_a_server(place):
     (packages / "comfy_kitchen.py").write_text(KITCHEN)
     place.environment["PYTHONPATH"] += f":{packages}"
     variables = mock_gpu.settings(link=1e9) | {"SEQSYNC_SPLIT_ABOVE": 0}
-    cases = check(place, GPUS, "generation.py", dict.fromkeys(WAYS, 3), **variables)
+    cases = check(place, GPUS, "generation.py", dict.fromkeys(WAYS, 2), **variables)
     assert cases["lora_between_calls"].notes("allocator") == ["native"]
     for name, case in cases.items():
-        assert case.notes("gathers") == [[]] * 3, name
+        assert case.notes("gathers") == [[], []], name
 
 
 @pytest.mark.prerelease

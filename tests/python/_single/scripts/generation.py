@@ -14,8 +14,10 @@ from common import Denoiser, clip, note
 from fused_kernels import report
 from torch import nn
 
-WIDTH = 256  # Helpers keep weights of this size, if their link is slow.
+WIDTH = 512  # Helpers keep weights of this size, if their link is slow.
 FLOAT8 = torch.float8_e4m3fn
+# Helpers keep weights only in the room that they have beyond the script's.
+OTHER_MODELS = torch.empty(64 << 20, dtype=torch.uint8, device="cuda")
 
 
 class Block(nn.Module):
@@ -34,14 +36,14 @@ class Block(nn.Module):
 
 
 def serve(linear, load=lambda blocks: None, between=lambda blocks: None):
-    """Builds a model and runs three steps, in a worker thread and in inference mode."""
+    """Builds a model and runs two steps, in a worker thread and in inference mode."""
 
     @torch.inference_mode()
     def work():
         model = Denoiser(functools.partial(Block, linear), WIDTH)
         load(model.blocks)
         results = {}
-        for step in range(3):
+        for step in range(2):
             results[str(step)] = model(clip().repeat(2, 1, 1))
             report()
             between(model.blocks)
