@@ -115,11 +115,15 @@ def test_a_full_gpu_is_left_out_and_a_lack_of_memory_ends_only_one_call(place, m
     (place.folder / "sitecustomize.py").write_text(OTHER_JOBS)
     place.environment["PYTHONPATH"] += f":{place.folder}"
     settings = mock_gpu.settings(without_values=1, longest_index=450_000, memory_mib=16 << 10)
-    names = "short", "too_long_for_a_helper", "too_long_for_the_script"
-    short, helper, script = run(place, machine, "sizes.py", *names, **settings).cases.values()
+    names = "short", "too_long_for_a_helper", "too_long_for_the_script", "no_room_for_nccl"
+    # With shares that follow the memory, the helper's GPU would suffice.
+    cases = run(place, machine, "sizes.py", *names, SHARES=[], **settings).cases
+    short, helper, script, no_room = cases.values()
+    assert not no_room.notes("error")
+    assert "its GPU has no room left for NCCL" in no_room.warnings[0]
     assert short.warnings == ["helpers leave out GPU 1, since most of that memory is in use"]
     assert [x.notes("gpus") for x in (short, helper, script)] == [[["2"]]] * 3
-    assert [x.splits for x in (short, helper, script)] == [1, 2, 2]
+    assert [x.splits for x in (short, helper, script)] == [1, 2, 3]
     assert "the helper on GPU 2" in helper.notes("error")[0]
     assert "out of memory" in script.notes("error")[0]
     assert "helper" not in script.notes("error")[0]

@@ -84,6 +84,9 @@ def test_seqctl_shows_the_split_calls(place, machine):
     assert "100%" in figures  # of the batches were split
     shown = ask("shards", name)
     assert re.findall(r"^ +(\d+) ", shown, re.M) == list(map(str, range(machine.size)))
-    assert f"shares of the tokens: {300 // sum(shares)}% " in shown
+    tokens = list(map(int, re.findall(r"(\d+) +contiguous", shown)))
+    assert tokens[0] / sum(tokens) == pytest.approx(3 / sum(shares), abs=0.01), shown
+    planned = ask("shards", name.replace(".run", ".single.0"))
+    assert f"shares of the tokens: {300 // sum(shares)}% " in planned
     process.stdin.write(b"0\n")
     finish(process)

@@ -1,5 +1,6 @@
 """Models of a real width, for mock GPUs without values."""
 
+import gc
 from pathlib import Path
 
 import common
@@ -67,15 +68,27 @@ def too_long_for_a_helper():
     return too_long(400_000)
 
 
-def too_long_for_the_script():
-    """It has filled most of its own GPU."""
+def with_one_gib_left(tokens):
     torch.cuda.empty_cache()
     filling = torch.empty(
         torch.cuda.mem_get_info()[0] - (1 << 30), dtype=torch.uint8, device="cuda"
     )
-    results = too_long(100_000)
+    results = too_long(tokens)
     del filling
     return results
+
+
+def too_long_for_the_script():
+    """It has filled most of its own GPU, on which an earlier model keeps NCCL open."""
+    earlier = wide()
+    step(earlier, 2000)
+    return with_one_gib_left(100_000)
+
+
+def no_room_for_nccl():
+    """It has taken the memory that seqsync has given back."""
+    gc.collect()
+    return with_one_gib_left(2000)
 
 
 def accumulation():

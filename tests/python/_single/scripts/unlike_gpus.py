@@ -122,7 +122,7 @@ class WithFeedForward(common.Block):
 def long_clip():
     model = Denoiser(WithFeedForward, width=2048).bfloat16()
     model.text_encoder = nn.Embedding(1 << 20, 2048, device="cuda")  # 8 GiB
-    for tokens in 225_000, 225_000, 50_000:
+    for tokens in 240_000, 240_000, 50_000:
         with common.noting_error():
             model(torch.zeros(1, tokens, 8, device="cuda", dtype=torch.bfloat16))
     return {}

@@ -215,7 +215,7 @@ def test_a_teacher_runs_whole_only_if_its_cache_is_dropped(gpus, tmp_path, keeps
 
 
 def _free_share_without_a_fraction():
-    """The allocator cudaMallocAsync reports this fraction. The mock cannot allocate through it."""
+    """The allocator cudaMallocAsync reports this fraction."""
     unused, total = torch.cuda.mem_get_info()
     torch.cuda.get_per_process_memory_fraction = lambda _: 2**64 / total
     return room.free_bytes(torch.device("cuda", 0)) / unused

@@ -50,10 +50,12 @@ class SplitReason(enum.Enum):
     BELOW_LIMIT = "its batch counts as short by SEQSYNC_SPLIT_ABOVE"
     SHORT = "it has no more tokens than a prompt"
     FITS = "it is predicted to fit, and to be no faster when split"
+    CLIP_FITS = "it is predicted to fit"
 
     @property
     def is_split(self) -> bool:
-        return self not in (SplitReason.BELOW_LIMIT, SplitReason.SHORT, SplitReason.FITS)
+        fits = self in (SplitReason.FITS, SplitReason.CLIP_FITS)
+        return not fits and self not in (SplitReason.BELOW_LIMIT, SplitReason.SHORT)
 
 
 class Model:
@@ -198,7 +200,7 @@ def decide_for_vae(
     need = measured.predict(clip)
     free = room.free_bytes(process.device)
     allowed = (USABLE if measured else _FOR_IMAGES) * free
-    reason = SplitReason.FITS if need <= allowed else SplitReason.TOO_LARGE
+    reason = SplitReason.CLIP_FITS if need <= allowed else SplitReason.TOO_LARGE
     if run.threshold() == 0 or math.isinf(need):
         reason = SplitReason.UNMEASURED if run.threshold() != 0 else SplitReason.ABOVE_LIMIT
     memory = None if math.isinf(need) else (need, allowed)

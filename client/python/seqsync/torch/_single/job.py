@@ -32,6 +32,7 @@ from seqsync.torch._single.shares import Device
 from seqsync.torch._split.prediction.planner import Planner
 from seqsync.torch._split.reporting import sending
 from seqsync.torch._transport import communicator
+from seqsync.torch._transport.memory import nccl_bytes
 
 _ANSWER_SECONDS = 60.0  # for a helper that has nothing else to do
 _LEAST_ROOM = 1 / 4  # of the smaller GPU, the script's or the helper's own
@@ -59,6 +60,7 @@ class SharedJob:
 
     planner: Planner | None = None  # while it is open
     devices: Sequence[Device] = ()  # of all ranks, before the latest split call
+    nccl_bytes = 0  # that the latest communicators have taken of the script's GPU
     failure = ""  # says why no call is split any more
     environment: dict[str, str] = {}  # as the helpers have it  # noqa: RUF012
 
@@ -66,6 +68,8 @@ class SharedJob:
 def prepare(run: ScriptRun) -> str | None:
     """Makes the helpers ready for a call, or returns why there are none."""
     with lock:
+        if SharedJob.nccl_bytes and not communicator.has_nccl() and not _has_room_for_nccl():
+            return "its GPU has no room left for NCCL"
         for is_last_attempt in False, True:
             if SharedJob.failure:
                 break
@@ -81,6 +85,12 @@ def prepare(run: ScriptRun) -> str | None:
                 _end_helpers(run, f"their start was ended by {type(error).__name__}")
                 raise
     return SharedJob.failure
+
+
+def _has_room_for_nccl() -> bool:
+    torch.cuda.empty_cache()  # NCCL allocates outside of PyTorch's cache.
+    free, _ = torch.cuda.mem_get_info(process.device)
+    return free >= SharedJob.nccl_bytes
 
 
 def _end_helpers(run: ScriptRun, cause: str) -> str:
@@ -107,6 +117,7 @@ def _prepare(run: ScriptRun) -> None:
     elif process.device.type == "cuda" and not communicator.has_nccl():  # See resting.py.
         order(_reopen)
         devices = _ask_for_devices(run)
+    SharedJob.nccl_bytes = nccl_bytes[process.device]
     SharedJob.devices = [shares.own_device(), *devices]
 
 

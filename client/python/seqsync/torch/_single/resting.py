@@ -22,7 +22,7 @@ from seqsync.torch._sharded.call import running
 from seqsync.torch._single import backward
 from seqsync.torch._single.orders import order
 from seqsync.torch._single.process import lock, process
-from seqsync.torch._transport import communicator
+from seqsync.torch._transport import communicator, memory
 
 _split = WeakIdKeyDictionary()  # Each model has the bytes that it had on the GPU when it was split.
 
@@ -68,5 +68,6 @@ def _close() -> None:
     backward.wait_for_gpu()
     process.group.transport.barrier()  # NCCL may still be sending to a slower GPU.
     communicator.close_nccl()
+    memory.drop_uploads()
     if not process.helpers:
         torch.cuda.empty_cache()

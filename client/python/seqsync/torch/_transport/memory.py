@@ -11,12 +11,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
+from torch.utils.weak import WeakIdKeyDictionary
 
 from seqsync.torch._internals.compat import unrecorded
 from seqsync.torch._transport import hashes
 from seqsync.torch._transport.parts import dense_words, parts_of
 
 nccl_bytes: Counter[torch.device] = Counter()  # that our communicators have taken as they opened
+_uploads = WeakIdKeyDictionary()  # each index with its copies on GPUs
 
 _PART = 1 << 22
 _PRIME = 0xFFFFFFFB
@@ -64,8 +66,15 @@ def upload(index: torch.Tensor, device: torch.device) -> torch.Tensor:
     stream = torch.cuda.current_stream(device)
     if (key := (stream.device, stream.stream_id)) not in copies:
         copies[key] = _upload(index, device)
+        _uploads[index] = copies
     result: torch.Tensor = copies[key]
     return result
+
+
+def drop_uploads() -> None:
+    """Even a small copy keeps the allocator from freeing the segment that it lies in."""
+    for copies in list(_uploads.values()):
+        copies.clear()
 
 
 @unrecorded
