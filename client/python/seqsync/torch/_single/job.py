@@ -60,7 +60,7 @@ class SharedJob:
 
     planner: Planner | None = None  # while it is open
     devices: Sequence[Device] = ()  # of all ranks, before the latest split call
-    nccl_bytes = 0  # that the latest communicators have taken of the script's GPU
+    nccl_bytes = 0  # the most that communicators have taken of the script's GPU
     failure = ""  # says why no call is split any more
     environment: dict[str, str] = {}  # as the helpers have it  # noqa: RUF012
 
@@ -117,7 +117,7 @@ def _prepare(run: ScriptRun) -> None:
     elif process.device.type == "cuda" and not communicator.has_nccl():  # See resting.py.
         order(_reopen)
         devices = _ask_for_devices(run)
-    SharedJob.nccl_bytes = nccl_bytes[process.device]
+    SharedJob.nccl_bytes = max(SharedJob.nccl_bytes, nccl_bytes[process.device])
     SharedJob.devices = [shares.own_device(), *devices]
 
 
