@@ -17,10 +17,10 @@ struct load {
 static struct load load_of(const struct division *division, uint32_t rank, uint32_t share)
 {
     const struct seqsync_device *device = &division->devices[rank];
-    const double room = (double)device->free_bytes;
-    const bool overflows = share * division->share_bytes > room;
+    const bool overflows = share * division->share_bytes > (double)device->free_bytes;
+    const uint64_t capacity = overflows ? device->free_bytes : device->rate;
 
-    return (struct load){overflows, share / fmax(overflows ? room : (double)device->rate, 1)};
+    return (struct load){overflows, share / (capacity > 0 ? (double)capacity : 1)};
 }
 
 static bool is_less(struct load a, struct load b)
