@@ -176,11 +176,15 @@ def _surroundings(
     model = _models[module] = _models[module] or Model(module)
     run.note_whole()  # The call now says itself why it is not split.
     training.calls += 1
+    clip = None if trains(module, inputs) else _long_clip(run, module, vae_method, inputs)
     found = None
-    if (clip := _long_clip(run, module, vae_method, inputs)) and not trains(module, inputs):
+    if clip and not vae_method:  # Its input is on the GPU. If it fits, it needs no warning.
         found = decision.decide_for_vae(run, model, module, vae_method, clip)
-    if (not found or found.reason.is_split) and (cause := _obstacle(run, module, inputs)):
+    may_be_split = not found or found.reason.is_split
+    if may_be_split and (cause := _obstacle(run, module, inputs)):
         return _OutsideGraphs(_whole(model, cause, warns=not compat.in_backward()))
+    if clip and vae_method:  # This uses CUDA, which a loader's worker with a VAE cannot.
+        found = decision.decide_for_vae(run, model, module, vae_method, clip)
     found = found or decision.decide(run, model, module, inputs)
     return _OutsideGraphs(_on_route(run, model, module, inputs, found))
 
